@@ -10,5 +10,5 @@
 pub(crate) mod idle;
 pub(crate) mod leaks;
 pub(crate) mod offline;
-pub(crate) mod step_checks;
+pub mod step_checks;
 pub mod support;

@@ -6,6 +6,6 @@
 //! | `coverage`, `found` | count the faults that struck and the rare paths that were taken |
 
 pub mod coverage;
-pub(crate) mod found;
+pub mod found;
 pub(crate) mod hash;
 pub mod trace;

@@ -12,15 +12,19 @@
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
-use crate::cluster::{Cluster, FIRST_PROBE_CLIENT, RareEvents, Traffic, index};
-use crate::plan::{MetaShardMode, RunPlan};
+use crate::cluster::Cluster;
+use crate::inspection::step_checks::ReplicaCheckers;
+use crate::plan::RunPlan;
 use crate::record::coverage::Coverage;
+use crate::record::found::RareEvents;
 use crate::workload::client::{ClientId, Counts};
+use crate::workload::{FIRST_PROBE_CLIENT, Traffic, Workload};
 use crate::world::clock::{MS, SEC};
 use crate::world::node::Process;
+use crate::world::{World, index};
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
-use floe_raft::{Bug, Index, Mark, Nanos};
-use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
+use floe_raft::{Bug, Index, Nanos};
+use floe_shard::{ReplicaPlace, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The first client id of the probes that write. `FIRST_READ_PROBE` is that of the probes that read.
@@ -80,10 +84,12 @@ pub fn run(plan: RunPlan) -> Report {
 /// Adds the shards that have no leader or a corrupt replica to a liveness violation, because they are its usual cause.
 fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violation {
     if violation.property == "liveness" {
-        let shards = BTreeSet::from_iter(cluster.multis().flat_map(|(_, multi)| multi.shards()));
+        let shards = BTreeSet::from_iter(cluster.world.multis().flat_map(|(_, multi)| multi.shards()));
         for shard in shards {
-            if cluster.leader(shard).is_none() || cluster.multis().any(|(_, multi)| multi.is_damaged(shard)) {
-                violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.describe(shard));
+            if cluster.world.leader(shard).is_none()
+                || cluster.world.multis().any(|(_, multi)| multi.is_damaged(shard))
+            {
+                violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.world.describe(shard));
             }
         }
     }
@@ -92,16 +98,16 @@ fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violati
 
 fn report(cluster: &Cluster, recovery_ns: Nanos, violation: Option<Violation>) -> Report {
     Report {
-        seed: cluster.plan.seed,
-        hash: format!("{:016x}", cluster.trace.hash()),
+        seed: cluster.world.plan.seed,
+        hash: format!("{:016x}", cluster.world.trace.hash()),
         time_ns: cluster.now(),
-        steps: cluster.steps,
-        entries_checked: cluster.safety.checked,
-        elections: cluster.safety.elections,
+        steps: cluster.world.steps,
+        entries_checked: cluster.checkers.safety.checked,
+        elections: cluster.checkers.safety.elections,
         found: cluster.rare_events(),
-        operations: cluster.clients.counts,
-        faults: cluster.faults.clone(),
-        faults_drawn: cluster.faults_drawn,
+        operations: cluster.workload.clients.counts,
+        faults: cluster.world.faults.clone(),
+        faults_drawn: cluster.world.faults_drawn,
         recovery_ns,
         failure: violation.map(|violation| (violation.property.to_string(), violation.detail)),
     }
@@ -110,14 +116,14 @@ fn report(cluster: &Cluster, recovery_ns: Nanos, violation: Option<Violation>) -
 fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation> {
     cluster.start_clients();
     cluster.start_faults();
-    let operations = cluster.plan.load.operations;
-    let faults = if cluster.plan.requires_minimum_faults() { FAULTS_MIN } else { 0 };
+    let operations = cluster.world.plan.load.operations;
+    let faults = if cluster.world.plan.requires_minimum_faults() { FAULTS_MIN } else { 0 };
     let is_done = cluster.run_until(LOAD_NS_MAX, |cluster| {
-        cluster.clients.counts.begun >= operations && cluster.faults_total >= faults
+        cluster.workload.clients.counts.begun >= operations && cluster.world.faults_total >= faults
     })?;
     if !is_done {
-        let begun = cluster.clients.counts.begun;
-        let struck = cluster.faults_total;
+        let begun = cluster.workload.clients.counts.begun;
+        let struck = cluster.world.faults_total;
         let detail = format!(
             "only {begun} of {operations} operations and {struck} of {faults} faults happened in time"
         );
@@ -125,7 +131,7 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     }
 
     // Stop the load and the faults. From here on, the cluster must make progress.
-    cluster.traffic = Traffic::None;
+    cluster.workload.traffic = Traffic::None;
     cluster.heal();
     cluster.require_settled()?;
     cluster.wait_until_started()?;
@@ -139,7 +145,7 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.require_leaders_despite_restarts()?;
     cluster.require_settled()?;
     cluster.finish()?;
-    if cluster.plan.merges { cluster.lose_and_recover() } else { Ok(()) }
+    if cluster.world.plan.merges { cluster.lose_and_recover() } else { Ok(()) }
 }
 
 #[cfg(feature = "planted")]
@@ -159,12 +165,13 @@ impl Cluster {
     /// Returns a liveness violation if that takes longer than a minute.
     pub fn wait_until_started(&mut self) -> Result<(), Violation> {
         let started = self.run_until(START_NS_MAX, |cluster| {
-            cluster.nodes.iter().all(|node| node.is_started() || node.is_condemned) && cluster.is_connected()
+            cluster.world.nodes.iter().all(|node| node.is_started() || node.is_condemned)
+                && cluster.world.is_connected()
         })?;
         if started {
             return Ok(());
         }
-        let states = self.nodes.iter().map(|node| {
+        let states = self.world.nodes.iter().map(|node| {
             let process = node.process.as_ref();
             let state = process.map(|process| (process.started, process.stopped, process.is_ending));
             format!(
@@ -184,58 +191,35 @@ impl Cluster {
     /// Returns a violation that describes the shards without a leader or without a successful write.
     pub fn require_new_writes(&mut self) -> Result<Nanos, Violation> {
         let begun_at = self.now();
-        self.probes.clear();
+        self.workload.clear_outcomes();
         let keys = self
+            .world
             .shards
             .iter()
-            .filter_map(|shard| Some((shard.shard, self.clients.keys_of_shard(shard).last()?)));
+            .filter_map(|shard| Some((shard.shard, self.workload.clients.keys_of_shard(shard).last()?)));
         let keys: BTreeMap<ShardId, u32> = keys.collect();
-        let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let within = LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
         self.require_leaders(within)?;
         let left = within - (self.now() - begun_at).min(within);
         let have_all_succeeded = self.run_until(left, |cluster| {
             let mut have_all_succeeded = true;
             for &key in keys.values() {
-                have_all_succeeded &= cluster
-                    .probe(FIRST_WRITE_PROBE + key, |clients, now, client| clients.put(now, client, key));
+                have_all_succeeded &= cluster.workload.probe(
+                    &mut cluster.world,
+                    &cluster.checkers,
+                    FIRST_WRITE_PROBE + key,
+                    |clients, now, client| clients.put(now, client, key),
+                );
             }
             have_all_succeeded
         })?;
         if have_all_succeeded {
             return Ok(self.now() - begun_at);
         }
-        let missing =
-            keys.iter().filter(|(_, key)| self.probes.get(&(FIRST_WRITE_PROBE + **key)) != Some(&true));
-        let missing: Vec<String> = missing.map(|(shard, _)| self.describe(*shard)).collect();
+        let missing = keys.iter().filter(|(_, key)| self.outcome(FIRST_WRITE_PROBE + **key) != Some(true));
+        let missing: Vec<String> = missing.map(|(shard, _)| self.world.describe(*shard)).collect();
         let detail = format!("no write within {} ms after healing:\n{}", within / MS, missing.join("\n"));
         Err(Violation::new("liveness", detail))
-    }
-
-    /// Returns whether a probe has succeeded. If it has not, and has no call in flight, sends the call to a random
-    /// node.
-    fn probe(
-        &mut self,
-        client: ClientId,
-        call: impl FnOnce(&mut crate::workload::client::Clients, Nanos, ClientId) -> crate::workload::client::Call,
-    ) -> bool {
-        if self.probes.get(&client) == Some(&true) {
-            return true;
-        }
-        if self.clients.is_waiting(client) {
-            return false;
-        }
-        let serves = |node: &usize| {
-            let node = &self.nodes[*node];
-            node.is_started() && !self.is_rejected(node.id)
-        };
-        let up: Vec<usize> = (0..self.nodes.len()).filter(serves).collect();
-        if !up.is_empty() {
-            let node = *self.random.pick(&up);
-            let now = self.now();
-            let call = call(&mut self.clients, now, client);
-            self.send_call(client, node, call);
-        }
-        false
     }
 
     /// Runs the final checks. Waits for open operations, reads every key, waits for the replicas to converge, and
@@ -244,30 +228,32 @@ impl Cluster {
     /// # Errors
     /// Returns the first violation that is found.
     pub fn finish(&mut self) -> Result<(), Violation> {
-        self.traffic = Traffic::None;
-        if !self.run_until(IDLE_NS_MAX, |cluster| cluster.clients.waiting().next().is_none())? {
+        self.workload.traffic = Traffic::None;
+        if !self.run_until(IDLE_NS_MAX, |cluster| cluster.workload.clients.waiting().next().is_none())? {
             let now = self.now();
             let waiting: Vec<_> =
-                self.clients.waiting().map(|(id, since)| (id, (now - since) / MS)).collect();
+                self.workload.clients.waiting().map(|(id, since)| (id, (now - since) / MS)).collect();
             let detail = format!("operations (client, age in ms) without an answer: {waiting:?}");
             return Err(Violation::new("one answer", detail));
         }
 
-        if !self.plan.allows_unknown_outcomes && self.clients.counts.unknown_in_time > 0 {
-            let detail =
-                format!("outcomes are unknown although a quorum was always up: {:?}", self.clients.counts);
+        if !self.world.plan.allows_unknown_outcomes && self.workload.clients.counts.unknown_in_time > 0 {
+            let detail = format!(
+                "outcomes are unknown although a quorum was always up: {:?}",
+                self.workload.clients.counts
+            );
             return Err(Violation::new("planned stop", detail));
         }
 
         // A write with an unknown outcome may still take effect. Wait for its deadline, and for the time that it
         // then needs to reach a quorum.
-        self.run_until(IDLE_NS_MAX, |cluster| cluster.now() >= cluster.clients.open_until)?;
-        self.run_for(BACKLOG_BYTES * self.plan.network.byte_ns)?;
+        self.run_until(IDLE_NS_MAX, |cluster| cluster.now() >= cluster.workload.clients.open_until)?;
+        self.run_for(BACKLOG_BYTES * self.world.plan.network.byte_ns)?;
 
         self.read_all_keys()?;
         self.require_equal_replicas()?;
-        self.compare_with_replay()?;
-        match check_keys(&self.clients.history, BUDGET) {
+        compare_with_replay(&self.world, &self.checkers, &self.workload)?;
+        match check_keys(&self.workload.clients.history, BUDGET) {
             Verdict::Linearizable => self.require_no_leaks(),
             Verdict::NotLinearizable { evidence } => Err(Violation::new("linearizability", evidence)),
             Verdict::Unknown => Err(Violation::new("linearizability unknown", "out of budget")),
@@ -275,12 +261,16 @@ impl Cluster {
     }
 
     fn read_all_keys(&mut self) -> Result<(), Violation> {
-        self.probes.clear();
+        self.workload.clear_outcomes();
         let have_all_succeeded = self.run_until(IDLE_NS_MAX, |cluster| {
             let mut have_all_succeeded = true;
-            for key in 0..cluster.clients.keys() {
-                have_all_succeeded &= cluster
-                    .probe(FIRST_READ_PROBE + key, |clients, now, client| clients.get(now, client, key));
+            for key in 0..cluster.workload.clients.keys() {
+                have_all_succeeded &= cluster.workload.probe(
+                    &mut cluster.world,
+                    &cluster.checkers,
+                    FIRST_READ_PROBE + key,
+                    |clients, now, client| clients.get(now, client, key),
+                );
             }
             have_all_succeeded
         })?;
@@ -293,16 +283,17 @@ impl Cluster {
 
     fn require_equal_replicas(&mut self) -> Result<(), Violation> {
         let has_converged = |cluster: &Self, shard: ShardId| {
-            let states = cluster.states(shard);
-            let members = cluster.descriptor(shard).replicas;
+            let states = cluster.world.states(shard);
+            let members = cluster.world.descriptor(shard).replicas;
             let is_live = |place: &&ReplicaPlace| {
-                !cluster.nodes[index(place.node)].is_condemned && !cluster.is_lost(shard, place.replica)
+                !cluster.world.nodes[index(place.node)].is_condemned
+                    && !cluster.wipes.is_lost(shard, place.replica)
             };
             let nodes: Vec<_> = members.iter().filter(is_live).map(|place| place.node).collect();
             let all_live = nodes.iter().all(|node| states.iter().any(|(at, _)| at == node));
             all_live && states.len() == nodes.len() && states.iter().all(|(_, state)| *state == states[0].1)
         };
-        let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
+        let shards: Vec<ShardId> = self.world.shards.iter().map(|shard| shard.shard).collect();
         let mut unconverged = shards.clone();
         // This closure runs after every event. To keep it cheap, compare all shards only once each of them has been
         // seen to converge.
@@ -314,88 +305,50 @@ impl Cluster {
             return Ok(());
         }
         let unequal = shards.iter().filter(|shard| !has_converged(self, **shard));
-        let replicas: Vec<String> = unequal.map(|shard| self.describe(*shard)).collect();
+        let replicas: Vec<String> = unequal.map(|shard| self.world.describe(*shard)).collect();
         Err(Violation::new("convergence", format!("replicas differ:\n{}", replicas.join("\n"))))
-    }
-
-    /// Replays the committed history, and compares all earlier responses and the final reads with it.
-    fn compare_with_replay(&self) -> Result<(), Violation> {
-        let mut changes = Changes::new();
-        for shard in self.initial_shards.iter() {
-            let of_shard = self.clients.durability.replay(shard.shard, &self.safety)?;
-            self.clients.snapshots.check(shard.shard, &of_shard)?;
-            changes.extend(of_shard);
-        }
-        self.clients.totals.check(&changes)?;
-        for key in 0..self.clients.keys() {
-            let found = self.clients.last_seen(FIRST_READ_PROBE + key, key).flatten();
-            let expected = value_at(&changes, key, Index::MAX);
-            if found != expected {
-                let detail = format!("key {key} reads {found:?} at the end, its history says {expected:?}");
-                return Err(Violation::new("durability", detail));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns every running core that has recovered its replicas, with its node.
-    pub fn multis(&self) -> impl Iterator<Item = (&crate::world::node::Node, &MultiRaft)> {
-        self.nodes.iter().flat_map(|node| {
-            let cores = node.process.iter().flat_map(|process| &process.cores);
-            cores.filter_map(move |core| Some((node, core.worker.multi()?)))
-        })
-    }
-
-    /// Returns the applied mark and the state hash of each replica of a shard.
-    ///
-    /// Removed replicas that may never learn of their removal are left out. A removed learner is one of these,
-    /// because it never asks for votes. So is a removed voter whose peers have all left, in a run without a meta
-    /// shard: only the placement driver could tell it.
-    pub(crate) fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
-        let descriptor = self.descriptor(shard);
-        let can_be_notified = |multi: &MultiRaft| {
-            let is_member = |place: &ReplicaPlace| descriptor.replica_on(place.node).is_some();
-            self.plan.meta != MetaShardMode::Absent
-                || multi.status(shard).is_none_or(|status| status.members.iter().any(is_member))
-        };
-        let is_included = |multi: &MultiRaft| {
-            multi.raft(shard).is_some_and(|raft| {
-                !descriptor.has_removed(raft.id())
-                    || raft.membership().is_voter(raft.id()) && can_be_notified(multi)
-            })
-        };
-        let states = self.multis().filter(|(_, multi)| is_included(multi));
-        states.filter_map(|(node, multi)| Some((node.id, multi.state_hash(shard)?))).collect()
-    }
-
-    pub(crate) fn describe(&self, shard: ShardId) -> String {
-        let replicas = self
-            .multis()
-            .filter_map(|(node, multi)| Some((node.id, multi.status(shard)?, multi.raft(shard)?.status())))
-            .map(|(node, status, raft)| format!("{node}: {status:?}\n  {raft:?}"));
-        replicas.collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the counts of rare events so far.
     pub fn rare_events(&self) -> RareEvents {
-        let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let running = self.world.nodes.iter().filter_map(|node| node.process.as_ref());
         RareEvents {
-            installs: self.rare_events.installs + running.clone().map(Process::installs).sum::<u64>(),
-            compacted_bytes: self.rare_events.compacted_bytes
+            installs: self.world.rare_events.installs + running.clone().map(Process::installs).sum::<u64>(),
+            compacted_bytes: self.world.rare_events.compacted_bytes
                 + running.map(Process::compacted_bytes).sum::<u64>(),
-            checkpoints: self.nodes.iter().map(|node| node.disk.machine_files.checkpoints_restored()).sum(),
-            expiries: self.clients.durability.expiries.get(),
-            refused_at_bound: self.clients.durability.refused_at_bound.get(),
-            ..self.rare_events
+            checkpoints: self
+                .world
+                .nodes
+                .iter()
+                .map(|node| node.disk.machine_files.checkpoints_restored())
+                .sum(),
+            expiries: self.workload.clients.durability.expiries.get(),
+            refused_at_bound: self.workload.clients.durability.refused_at_bound.get(),
+            ..self.world.rare_events
         }
     }
+}
 
-    /// Returns the node whose replica currently leads the shard in the highest term.
-    pub fn leader(&self, shard: ShardId) -> Option<usize> {
-        let leads = |(node, multi): (&crate::world::node::Node, &MultiRaft)| {
-            let raft = multi.raft(shard).filter(|raft| raft.is_leader())?;
-            Some((raft.term(), index(node.id)))
-        };
-        self.multis().filter_map(leads).max().map(|(_, node)| node)
+/// Replays the committed history, and compares all earlier responses and the final reads with it.
+fn compare_with_replay(
+    world: &World,
+    checkers: &ReplicaCheckers,
+    workload: &Workload,
+) -> Result<(), Violation> {
+    let mut changes = Changes::new();
+    for shard in world.initial_shards.iter() {
+        let of_shard = workload.clients.durability.replay(shard.shard, &checkers.safety)?;
+        workload.clients.snapshots.check(shard.shard, &of_shard)?;
+        changes.extend(of_shard);
     }
+    workload.clients.totals.check(&changes)?;
+    for key in 0..workload.clients.keys() {
+        let found = workload.clients.last_seen(FIRST_READ_PROBE + key, key).flatten();
+        let expected = value_at(&changes, key, Index::MAX);
+        if found != expected {
+            let detail = format!("key {key} reads {found:?} at the end, its history says {expected:?}");
+            return Err(Violation::new("durability", detail));
+        }
+    }
+    Ok(())
 }

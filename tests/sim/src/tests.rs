@@ -2,9 +2,12 @@
 //! own limits on faults, or that a checker misses nothing.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Traffic};
+use crate::cluster::Cluster;
+use crate::fault::support::starve_replica;
+use crate::fault::wipe::is_membership_changing;
 use crate::operator::elastic::OPERATOR;
 use crate::plan::{MetaShardMode, RunPlan};
+use crate::workload::Traffic;
 use crate::world::clock::SEC;
 use crate::world::disk::Crash;
 use crate::world::machine::Machine;
@@ -29,17 +32,19 @@ fn membership_counts_as_changing_until_a_committed_change_is_applied() -> Result
     );
     let is_open = |cluster: &mut Cluster| {
         cluster
+            .world
             .multis()
             .filter_map(|(_, multi)| multi.raft(S1))
             .any(|raft| raft.membership_index() > raft.commit())
     };
     assert!(cluster.run_until(SEC, is_open)?);
-    cluster.starve_replica(0, S1, 60 * SEC);
+    starve_replica(&mut cluster.world, 0, S1, 60 * SEC);
+    assert!(cluster.run_until(30 * SEC, |cluster| !cluster.workload.has_operator_requests_in_flight()
+        && !is_open(cluster))?);
     assert!(
-        cluster
-            .run_until(30 * SEC, |cluster| !cluster.has_operator_requests_in_flight() && !is_open(cluster))?
+        cluster.world.descriptor(S1).replicas.len() == 1
+            && is_membership_changing(&cluster.world, &cluster.workload,)
     );
-    assert!(cluster.descriptor(S1).replicas.len() == 1 && cluster.is_membership_changing());
     Ok(())
 }
 
@@ -51,16 +56,19 @@ fn membership_counts_as_changing_while_an_abandoned_change_waits() -> Result<(),
     cluster.require_new_writes()?;
     cluster.request_membership_change(0, S1, vec![seat(4, Seat::Learner)], false);
     cluster.run_for(SEC)?;
-    cluster.isolate(3, 60 * SEC);
+    cluster.world.isolate(3, 60 * SEC);
     cluster.start_clients();
     cluster.run_for(2 * SEC)?;
     cluster.request_membership_change(4, S1, vec![seat(4, Seat::Voter), seat(3, Seat::Vacant)], false);
     assert!(
-        cluster.run_until(SEC, |cluster| cluster.multis().any(|(_, multi)| multi.has_waiting_change(S1)))?
+        cluster.run_until(SEC, |cluster| cluster
+            .world
+            .multis()
+            .any(|(_, multi)| multi.has_waiting_change(S1)))?
     );
-    cluster.end_node(4, Crash::Process);
-    assert!(cluster.run_until(SEC, |cluster| !cluster.has_operator_requests_in_flight())?);
-    assert!(cluster.is_membership_changing());
+    cluster.world.end_node(&mut cluster.checkers, 4, Crash::Process);
+    assert!(cluster.run_until(SEC, |cluster| !cluster.workload.has_operator_requests_in_flight())?);
+    assert!(is_membership_changing(&cluster.world, &cluster.workload,));
     Ok(())
 }
 
@@ -83,9 +91,9 @@ fn checker_sees_a_commit_while_its_replica_waits_for_a_turn() -> Result<(), Viol
     cluster.require_new_writes()?;
     cluster.start_clients();
     let is_done = cluster.run_until(60 * SEC, |cluster| {
-        let commit = cluster.multis().find_map(|(_, multi)| multi.raft(S1)).unwrap().commit();
-        assert!(cluster.safety.committed(S1, commit).is_some(), "entry {commit} is missed");
-        cluster.clients.counts.begun > 1000
+        let commit = cluster.world.multis().find_map(|(_, multi)| multi.raft(S1)).unwrap().commit();
+        assert!(cluster.checkers.safety.committed(S1, commit).is_some(), "entry {commit} is missed");
+        cluster.workload.clients.counts.begun > 1000
     })?;
     assert!(is_done);
     Ok(())
@@ -96,12 +104,13 @@ fn repair_begins_once_at_most_a_third_of_the_nodes_are_lost() -> Result<(), Viol
     let mut cluster =
         Cluster::new(RunPlan { shards: 1, meta: MetaShardMode::Elastic, ..RunPlan::quiet(1, 5) });
     cluster.require_settled()?;
-    let has_replica = |node: usize| cluster.descriptor(S1).replica_on(cluster.nodes[node].id).is_some();
+    let has_replica =
+        |node: usize| cluster.world.descriptor(S1).replica_on(cluster.world.nodes[node].id).is_some();
     for node in [true, false].map(|has| (0..5).find(|&node| has_replica(node) == has).unwrap()) {
-        cluster.retire_node(node, "its machine is lost".into());
+        cluster.world.retire_node(node, "its machine is lost".into());
     }
     cluster.require_settled()?;
-    assert!(cluster.rare_events.joins > 0);
+    assert!(cluster.world.rare_events.joins > 0);
     Ok(())
 }
 
@@ -114,10 +123,10 @@ fn node_that_joins_just_before_a_loss_is_lost_too() -> Result<(), Violation> {
         plan.add_merges();
         let mut cluster = Cluster::new(RunPlan { faults_only: Some([].into()), ..plan });
         cluster.require_settled()?;
-        let newcomer = cluster.nodes.len();
+        let newcomer = cluster.world.nodes.len();
         cluster.join();
         cluster.lose_and_recover()?;
-        if let Some(node) = cluster.nodes.get(newcomer) {
+        if let Some(node) = cluster.world.nodes.get(newcomer) {
             assert!(node.is_condemned, "seed {seed}");
             return Ok(());
         }
@@ -140,16 +149,16 @@ fn node_that_joins_after_a_loss_is_surveyed_or_abandons_its_join() -> Result<(),
         let mut cluster = Cluster::new(plan);
         cluster.require_settled()?;
         for &node in lost {
-            cluster.retire_node(node, "it is lost".into());
-            cluster.end_node(node, Crash::Power);
+            cluster.world.retire_node(node, "it is lost".into());
+            cluster.world.end_node(&mut cluster.checkers, node, Crash::Power);
         }
         cluster.join();
         cluster.run_for(10 * SEC)?;
-        cluster.disaster.has_begun = true;
+        cluster.world.disaster_phase.has_begun = true;
         cluster.recover_and_check(lost)?;
         cluster.run_for(10 * SEC)?;
-        assert_eq!(cluster.nodes.len(), nodes_after);
-        assert!(cluster.nodes[lost.len()..].iter().all(|node| node.papers.recovery.is_some()));
+        assert_eq!(cluster.world.nodes.len(), nodes_after);
+        assert!(cluster.world.nodes[lost.len()..].iter().all(|node| node.papers.recovery.is_some()));
     }
     Ok(())
 }
@@ -171,20 +180,20 @@ fn recovery_fills_an_empty_split_child_from_its_parent() -> Result<(), Violation
     let mut cluster = Cluster::new(plan);
     let key = [243, b'r'];
     cluster.require_settled()?;
-    cluster.disaster.has_begun = true;
+    cluster.world.disaster_phase.has_begun = true;
     cluster.put_disaster_row(key);
     cluster.run_for(SEC)?;
-    let survivor = (cluster.leader(S1).unwrap() + 1) % 3;
-    cluster.starve_replica(survivor, S1, 3 * SEC);
-    cluster.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
+    let survivor = (cluster.world.leader(S1).unwrap() + 1) % 3;
+    starve_replica(&mut cluster.world, survivor, S1, 3 * SEC);
+    cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
     cluster.run_for(2 * SEC)?;
-    let child = cluster.shards[1].clone();
+    let child = cluster.world.shards[1].clone();
     let lost = [(survivor + 1) % 3, (survivor + 2) % 3];
     for node in lost {
-        cluster.retire_node(node, "it is lost".into());
-        cluster.end_node(node, Crash::Power);
+        cluster.world.retire_node(node, "it is lost".into());
+        cluster.world.end_node(&mut cluster.checkers, node, Crash::Power);
     }
-    cluster.for_each_multi_raft(survivor, |multi| {
+    cluster.world.for_each_multi_raft(survivor, |multi| {
         multi.create_missed(0, child.clone(), Box::new(MemoryStore::new()))
     });
     cluster.run_for(5 * SEC)?;
@@ -202,11 +211,11 @@ fn founder_requests_an_unreachable_peers_address_from_other_members() -> Result<
     cluster.require_settled()?;
     cluster.join();
     cluster.require_settled()?;
-    cluster.end_node(3, Crash::Process);
+    cluster.world.end_node(&mut cluster.checkers, 3, Crash::Process);
     cluster.run_for(SEC)?;
-    let state = cluster.nodes[0].cluster_state().unwrap();
+    let state = cluster.world.nodes[0].cluster_state().unwrap();
     let mut asked = (0..4).flat_map(|pass| state.gossip_targets(pass, None::<fn() -> Vec<String>>));
-    assert!(asked.any(|address| address == cluster.nodes[1].address));
+    assert!(asked.any(|address| address == cluster.world.nodes[1].address));
     Ok(())
 }
 
@@ -225,30 +234,33 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
     let mut cluster = Cluster::new(plan);
     let reshape = |cluster: &mut Cluster, request: MetaRequest, shards: usize| {
         for _ in 0..100 {
-            cluster.send_to_placement_driver(OPERATOR, request.clone());
-            if cluster.run_until(SEC / 10, |cluster| cluster.shards.len() == shards)? {
+            cluster.world.send_to_placement_driver(OPERATOR, request.clone());
+            if cluster.run_until(SEC / 10, |cluster| cluster.world.shards.len() == shards)? {
                 return Ok(());
             }
         }
         Err(Violation::new("liveness", format!("{request:?} was never executed")))
     };
     cluster.require_settled()?;
-    let mut policy = cluster.elastic.registry.as_ref().unwrap().policy.clone();
+    let mut policy = cluster.world.registry.as_ref().unwrap().policy.clone();
     policy.balance = Balance::Off;
     policy.balance_after_split = false;
     policy.split_bytes = 0;
     policy.split_load = 0;
     policy.merge_after_seconds = 0;
-    cluster.request_change(Change::Policy(policy));
+    cluster.world.request_change(Change::Policy(policy));
     cluster.run_for(SEC)?;
     reshape(&mut cluster, MetaRequest::Split(vec!["g".into()]), 2)?;
     cluster.require_splits_finished()?;
     let is_empty = |node: &usize| {
-        cluster.multis().all(|(at, multi)| at.id != cluster.nodes[*node].id || multi.replica_count() == 0)
+        cluster
+            .world
+            .multis()
+            .all(|(at, multi)| at.id != cluster.world.nodes[*node].id || multi.replica_count() == 0)
     };
     let bystander = (0..7).find(is_empty).unwrap();
-    let right = cluster.shards[1].shard;
-    cluster.isolate(bystander, 20 * SEC);
+    let right = cluster.world.shards[1].shard;
+    cluster.world.isolate(bystander, 20 * SEC);
     reshape(&mut cluster, MetaRequest::Merge(Some(right.0), "g".into()), 1)?;
     reshape(&mut cluster, MetaRequest::Split(vec!["m".into()]), 2)?;
     cluster.run_for(20 * SEC)?;
@@ -264,7 +276,7 @@ fn node_announces_its_address_until_the_registry_has_it() -> Result<(), Violatio
     cluster.require_settled()?;
     cluster.join();
     cluster.require_settled()?;
-    let state = cluster.nodes[3].cluster_state().unwrap();
+    let state = cluster.world.nodes[3].cluster_state().unwrap();
     assert_eq!(state.gossip_targets(0, Some(Vec::new)).len(), 0);
     let mut registry = (*state.registry().unwrap()).clone();
     registry.version += 1;
@@ -285,12 +297,13 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
     // Right after a flush, a new learner needs a snapshot, and the leader retains the log entries that follow it.
     let has_flushed = |cluster: &mut Cluster| {
         cluster
+            .world
             .multis()
             .filter_map(|(_, multi)| multi.status(S1))
             .any(|status| status.is_leader && status.flushed.index > 10)
     };
     assert!(cluster.run_until(60 * SEC, has_flushed)?);
-    cluster.traffic = Traffic::None;
+    cluster.workload.traffic = Traffic::None;
     cluster.run_for(SEC)?;
     cluster.request_membership_change(
         0,
@@ -299,12 +312,15 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
         false,
     );
     let is_sending = |cluster: &mut Cluster| {
-        let mut peers =
-            cluster.multis().filter_map(|(_, multi)| multi.raft(S1)).flat_map(|raft| raft.status().peers);
+        let mut peers = cluster
+            .world
+            .multis()
+            .filter_map(|(_, multi)| multi.raft(S1))
+            .flat_map(|raft| raft.status().peers);
         peers.any(|peer| peer.state == FeedState::Snapshot)
     };
     assert!(cluster.run_until(SEC, is_sending)?);
-    cluster.isolate(3, 2 * SEC);
+    cluster.world.isolate(3, 2 * SEC);
     cluster.run_for(SEC / 10)?;
     Ok(cluster)
 }
@@ -321,7 +337,7 @@ fn export_is_dropped_when_its_learner_is_removed() -> Result<(), Violation> {
 #[test]
 fn export_expires_if_its_learner_never_returns() -> Result<(), Violation> {
     let mut cluster = with_interrupted_transfer()?;
-    cluster.retire_node(3, "its disk has failed".into());
+    cluster.world.retire_node(3, "its disk has failed".into());
     cluster.require_no_leaks()?;
     assert!(cluster.now() > 600 * SEC, "the export was not kept");
     Ok(())
@@ -334,13 +350,13 @@ fn node_readmitted_while_connected_is_rejected_after_a_wipe() -> Result<(), Viol
     cluster.start_clients();
     cluster.run_for(SEC)?;
     // Without a meta shard, the operator only acts while faults are on.
-    cluster.faults_enabled = true;
-    cluster.readmit(2);
+    cluster.world.faults_enabled = true;
+    cluster.wipes.readmit(&mut cluster.world, 2);
     cluster.require_readmissions()?;
-    assert_eq!(cluster.descriptor(S1).replicas.len(), 3);
+    assert_eq!(cluster.world.descriptor(S1).replicas.len(), 3);
 
     cluster.wipe(2, SEC / 100);
     cluster.run_for(2 * SEC)?;
-    assert!(cluster.raft_on(2, S1).is_none());
+    assert!(cluster.world.raft_on(2, S1).is_none());
     Ok(())
 }

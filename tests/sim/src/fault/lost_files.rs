@@ -7,8 +7,9 @@
 //! A single segment of the WAL is never struck. Without its newest segment a WAL looks like one that ended earlier, and
 //! Floe does not promise to detect that.
 
-use crate::cluster::Cluster;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
+use crate::world::World;
 use crate::world::disk::Crash;
 use floe_directory::peers;
 use floe_raft::Nanos;
@@ -17,53 +18,50 @@ use std::path::Path;
 
 const OLDER: &str = "is replaced by an older copy";
 
-impl Cluster {
-    pub(super) fn lose_files(&mut self, node: usize, down: Nanos) {
-        // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
-        let has_settled = self.nodes[node].disk.has_settled();
-        if self.nodes[node].is_condemned || !has_settled {
-            return;
-        }
-        self.count_fault(FaultKind::LostFiles, node);
-        self.damaged.insert(node);
-        let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
-        self.crash_node(node, crash, down);
-
-        let disk = &mut self.nodes[node].disk;
-        let is_in_store = self.random.percent(60);
-        let paths = if is_in_store {
-            Vec::from_iter(disk.store_files.paths())
-        } else {
-            let paths = with_directories(disk.listing().iter().map(|(path, _)| path));
-            Vec::from_iter(paths.into_iter().filter(|path| Path::new(path).extension().is_none()))
-        };
-        let Some(path) = paths.get(self.random.index(paths.len().max(1))) else { return };
-        disk.has_lost_files = true;
-        let what = match (self.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
-            (2, Some(older)) => {
-                disk.store_files.put_back(path, older);
-                OLDER
-            }
-            (2.., _) => {
-                // Most paths are not SSTables, which are the files that only a read or the scrub checks.
-                let tables = Vec::from_iter(paths.iter().filter(|path| path.contains("/tables/")));
-                let table = tables.get(self.random.index(tables.len().max(1))).copied();
-                for path in [path].into_iter().chain(table.filter(|table| *table != path)) {
-                    disk.store_files.flip_bit(path, &mut self.random);
-                }
-                "and an SSTable have a flipped bit"
-            }
-            (kind, _) => {
-                disk.lose_files(path, kind == 0);
-                if kind == 0 { "is emptied" } else { "is deleted" }
-            }
-        };
-        // A node that has forgotten its latest starts cannot tell that the rest of its directory is up to date.
-        self.nodes[node].papers.is_copy |= path == peers::FILE && what == OLDER;
-        self.stores.on_corrupted();
-        self.trace
-            .note(self.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));
+pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node: usize, down: Nanos) {
+    // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
+    let has_settled = world.nodes[node].disk.has_settled();
+    if world.nodes[node].is_condemned || !has_settled {
+        return;
     }
+    world.count_fault(FaultKind::LostFiles, node);
+    world.damaged.insert(node);
+    let crash = *world.random.pick(&[Crash::Process, Crash::Power]);
+    world.crash_node(checkers, node, crash, down);
+
+    let disk = &mut world.nodes[node].disk;
+    let is_in_store = world.random.percent(60);
+    let paths = if is_in_store {
+        Vec::from_iter(disk.store_files.paths())
+    } else {
+        let paths = with_directories(disk.listing().iter().map(|(path, _)| path));
+        Vec::from_iter(paths.into_iter().filter(|path| Path::new(path).extension().is_none()))
+    };
+    let Some(path) = paths.get(world.random.index(paths.len().max(1))) else { return };
+    disk.has_lost_files = true;
+    let what = match (world.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
+        (2, Some(older)) => {
+            disk.store_files.put_back(path, older);
+            OLDER
+        }
+        (2.., _) => {
+            // Most paths are not SSTables, which are the files that only a read or the scrub checks.
+            let tables = Vec::from_iter(paths.iter().filter(|path| path.contains("/tables/")));
+            let table = tables.get(world.random.index(tables.len().max(1))).copied();
+            for path in [path].into_iter().chain(table.filter(|table| *table != path)) {
+                disk.store_files.flip_bit(path, &mut world.random);
+            }
+            "and an SSTable have a flipped bit"
+        }
+        (kind, _) => {
+            disk.lose_files(path, kind == 0);
+            if kind == 0 { "is emptied" } else { "is deleted" }
+        }
+    };
+    // A node that has forgotten its latest starts cannot tell that the rest of its directory is up to date.
+    world.nodes[node].papers.is_copy |= path == peers::FILE && what == OLDER;
+    world.stores.on_corrupted();
+    world.trace.note(world.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));
 }
 
 fn with_directories<'a>(files: impl Iterator<Item = &'a String>) -> BTreeSet<String> {

@@ -8,10 +8,13 @@
 //! The copy is put back only if every peer has been connected to the node since it was taken. Otherwise the peers
 //! could not detect it.
 
-use crate::cluster::{Cluster, Event};
+use crate::inspection::step_checks::ReplicaCheckers;
+use crate::operator::elastic::{Elastic, may_lose_a_node};
 use crate::plan::MetaShardMode;
+use crate::world::World;
 use crate::world::clock::MS;
 use crate::world::disk::Crash;
+use crate::world::event::Event;
 use crate::world::node::Node;
 use floe_raft::Nanos;
 
@@ -24,72 +27,89 @@ pub enum OlderCopyStep {
     Restore,
 }
 
-impl Cluster {
-    /// Copies a node's directory while the node is down for a moment, and puts the copy back some time later.
-    pub(crate) fn copy_directory(&mut self, node: usize, duration_ns: Nanos) {
-        if self.nodes[node].copy.is_some() || self.nodes[node].is_condemned {
-            return;
+/// Copies a node's directory while the node is down for a moment, and puts the copy back some time later.
+pub(crate) fn copy_directory(
+    world: &mut World,
+    checkers: &mut ReplicaCheckers,
+    node: usize,
+    duration_ns: Nanos,
+) {
+    if world.nodes[node].copy.is_some() || world.nodes[node].is_condemned {
+        return;
+    }
+    world.crash_node(checkers, node, Crash::Process, MS);
+    let Node { disk, papers, .. } = &world.nodes[node];
+    world.nodes[node].copy = Some((disk.copy(), papers.clone()));
+    world.queue.after(duration_ns.max(100 * MS), Event::OlderCopy(node, OlderCopyStep::Age));
+}
+
+pub(crate) fn advance_older_copy(
+    world: &mut World,
+    checkers: &mut ReplicaCheckers,
+    elastic: &Elastic,
+    node: usize,
+    step: OlderCopyStep,
+) {
+    if !world.faults_enabled || world.nodes[node].is_condemned {
+        world.nodes[node].copy = None;
+        return;
+    }
+    let timeout = world.plan.election_timeout_ns();
+    if !is_known_to_all(world, node) {
+        return world.queue.after(timeout, Event::OlderCopy(node, step));
+    }
+    match step {
+        OlderCopyStep::Age => {
+            let others: Vec<usize> = (0..world.nodes.len()).filter(|other| *other != node).collect();
+            let other = *world.random.pick(&others);
+            world.isolate(other, 2 * timeout);
+            world.queue.after(2 * timeout, Event::OlderCopy(node, OlderCopyStep::Restore));
         }
-        self.crash_node(node, Crash::Process, MS);
-        let Node { disk, papers, .. } = &self.nodes[node];
-        self.nodes[node].copy = Some((disk.copy(), papers.clone()));
-        self.queue.after(duration_ns.max(100 * MS), Event::OlderCopy(node, OlderCopyStep::Age));
+        OlderCopyStep::Restore => put_back(world, checkers, elastic, node, 4 * timeout),
+    }
+}
+
+fn put_back(
+    world: &mut World,
+    checkers: &mut ReplicaCheckers,
+    elastic: &Elastic,
+    node: usize,
+    duration_ns: Nanos,
+) {
+    // The node will be lost, so proceed only if every shard can afford that.
+    let may_be_another = match world.plan.meta {
+        MetaShardMode::Elastic => {
+            may_lose_a_node(world, checkers) && elastic.is_start_known_to_all_registries(world, node)
+        }
+        MetaShardMode::Absent | MetaShardMode::Idle => {
+            world.damaged.len() < world.plan.replication.saturating_sub(1) / 2
+        }
+    };
+    let Some((disk, papers)) = world.nodes[node].copy.take() else { return };
+    if !may_be_another && !world.damaged.contains(&node) {
+        return;
     }
 
-    pub(crate) fn advance_older_copy(&mut self, node: usize, step: OlderCopyStep) {
-        if !self.faults_enabled || self.nodes[node].is_condemned {
-            self.nodes[node].copy = None;
-            return;
-        }
-        let timeout = self.plan.election_timeout_ns();
-        if !self.is_known_to_all(node) {
-            return self.queue.after(timeout, Event::OlderCopy(node, step));
-        }
-        match step {
-            OlderCopyStep::Age => {
-                let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
-                let other = *self.random.pick(&others);
-                self.isolate(other, 2 * timeout);
-                self.queue.after(2 * timeout, Event::OlderCopy(node, OlderCopyStep::Restore));
-            }
-            OlderCopyStep::Restore => self.put_back(node, 4 * timeout),
-        }
+    world.damaged.insert(node);
+    world.end_node(checkers, node, Crash::Process);
+    let now = world.now();
+    world.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
+    world.nodes[node].disk.put_back(disk);
+    world.nodes[node].papers = papers.into_restored_copy();
+    world.nodes[node].boot_epoch.clear();
+
+    let shard = world.shards[world.random.index(world.shards.len())].shard;
+    if let Some(leader) = world.leader(shard) {
+        world.isolate(leader, duration_ns);
     }
+    let incarnation = world.nodes[node].incarnation;
+    world.queue.after(MS, Event::Restart(node, incarnation));
+}
 
-    fn put_back(&mut self, node: usize, duration_ns: Nanos) {
-        // The node will be lost, so proceed only if every shard can afford that.
-        let may_be_another = match self.plan.meta {
-            MetaShardMode::Elastic => self.may_lose_a_node() && self.is_start_known_to_all_registries(node),
-            MetaShardMode::Absent | MetaShardMode::Idle => {
-                self.damaged.len() < self.plan.replication.saturating_sub(1) / 2
-            }
-        };
-        let Some((disk, papers)) = self.nodes[node].copy.take() else { return };
-        if !may_be_another && !self.damaged.contains(&node) {
-            return;
-        }
-
-        self.damaged.insert(node);
-        self.end_node(node, Crash::Process);
-        let now = self.now();
-        self.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
-        self.nodes[node].disk.put_back(disk);
-        self.nodes[node].papers = papers.into_restored_copy();
-        self.nodes[node].boot_epoch.clear();
-
-        let shard = self.shards[self.random.index(self.shards.len())].shard;
-        if let Some(leader) = self.leader(shard) {
-            self.isolate(leader, duration_ns);
-        }
-        let incarnation = self.nodes[node].incarnation;
-        self.queue.after(MS, Event::Restart(node, incarnation));
-    }
-
-    /// Whether every other node has recorded a start of this node that the copy does not know.
-    fn is_known_to_all(&self, node: usize) -> bool {
-        let Some((_, copy)) = &self.nodes[node].copy else { return false };
-        let is_live_peer = |other: &usize| *other != node && !self.nodes[*other].is_condemned;
-        let mut known = (0..self.nodes.len()).filter(is_live_peer).map(|other| self.hello(other, node).known);
-        known.all(|start| start != 0 && !copy.incarnations.knows(start))
-    }
+/// Whether every other node has recorded a start of this node that the copy does not know.
+fn is_known_to_all(world: &World, node: usize) -> bool {
+    let Some((_, copy)) = &world.nodes[node].copy else { return false };
+    let is_live_peer = |other: &usize| *other != node && !world.nodes[*other].is_condemned;
+    let mut known = (0..world.nodes.len()).filter(is_live_peer).map(|other| world.hello(other, node).known);
+    known.all(|start| start != 0 && !copy.incarnations.knows(start))
 }

@@ -10,11 +10,25 @@ mod disk;
 mod loan;
 mod start;
 
-use crate::cluster::{Cluster, Event};
+use crate::cluster::Cluster;
+use crate::fault::FaultInjector;
+use crate::fault::plot::change::{
+    add_replica_again, begin_concurrent_changes, begin_replacing_replica, connect_to_new_replica,
+    reconnect_first_leader,
+};
+use crate::fault::plot::disk::{
+    await_log_overwrite, begin_overwriting_unsynced_log, cut_power_once_durable, reconnect_old_leader,
+};
+use crate::fault::plot::loan::transfer_back;
+use crate::fault::plot::start::{begin_crashing_during_startup, crash_again, fill_disk_once_started};
+use crate::fault::wipe::Wipes;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
+use crate::workload::Workload;
+use crate::world::World;
 use crate::world::clock::{SEC, US};
-use floe_raft::{Nanos, Raft};
-use floe_shard::ShardId;
+use crate::world::event::Event;
+use floe_raft::Nanos;
 
 /// How often a fault checks whether its next stage can begin.
 const POLL_INTERVAL_NS: Nanos = 200 * US;
@@ -56,32 +70,17 @@ pub struct MultiStageFault {
     until: Nanos,
 }
 
-impl Cluster {
-    /// Begins a multi-stage fault. If no shard is suitable, injects a membership change instead, which may make one
-    /// suitable. A run without membership changes isolates a leader instead.
-    pub(super) fn begin_multi_stage_fault(&mut self, kind: FaultKind, node: usize, duration_ns: Nanos) {
-        let stage = match kind {
-            FaultKind::ConcurrentMembershipChanges => self.begin_concurrent_changes(),
-            FaultKind::ReplaceReplica => self.begin_replacing_replica(),
-            FaultKind::OverwriteUnsyncedLog => self.begin_overwriting_unsynced_log(),
-            _ => Some(self.begin_crashing_during_startup(node, duration_ns)),
-        };
-        let Some(stage) = stage else {
-            let members_change =
-                self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::MembershipChange);
-            let instead = if members_change { FaultKind::MembershipChange } else { FaultKind::IsolateLeader };
-            return self.inject_fault_at(instead, node);
-        };
-        let now = self.now();
-        self.trace.note(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
-        self.multi_stage_fault = Some(MultiStageFault { stage, until: now + DURATION_NS_MAX });
-        self.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
-    }
-
+impl FaultInjector {
     /// Advances the multi-stage fault if its next stage can begin.
-    pub(crate) fn advance_multi_stage_fault(&mut self) {
+    pub(crate) fn advance_multi_stage_fault(
+        &mut self,
+        world: &mut World,
+        checkers: &mut ReplicaCheckers,
+        workload: &mut Workload,
+        wipes: &Wipes,
+    ) {
         let Some(MultiStageFault { stage, until }) =
-            self.multi_stage_fault.take().filter(|fault| self.now() < fault.until)
+            self.multi_stage_fault.take().filter(|fault| world.now() < fault.until)
         else {
             return;
         };
@@ -89,50 +88,73 @@ impl Cluster {
         let next = match stage {
             // `maybe_request_competing_change` advances this stage, right after the election.
             FaultStage::AwaitSecondLeader(_) => Some(stage),
-            FaultStage::AwaitReconnect(state) => Some(self.reconnect_first_leader(state)),
-            FaultStage::AwaitRemoval(state) => Some(self.add_replica_again(state)),
-            FaultStage::AwaitNewReplica(state) => Some(self.connect_to_new_replica(state)),
-            FaultStage::AwaitStart(state) => Some(self.fill_disk_once_started(state)),
-            FaultStage::AwaitCrash(state) => self.crash_again(state),
-            FaultStage::AwaitCommitsAfterTransfer(state) => self.transfer_back(state),
-            FaultStage::WaitUntil(at) => (self.now() < at).then_some(stage),
-            FaultStage::AwaitSuccessor(state) => Some(self.reconnect_old_leader(state)),
-            FaultStage::AwaitOverwrite(state) => Some(self.await_log_overwrite(state)),
-            FaultStage::AwaitDurableIndex(state) => self.cut_power_once_durable(state),
+            FaultStage::AwaitReconnect(state) => Some(reconnect_first_leader(world, state)),
+            FaultStage::AwaitRemoval(state) => Some(add_replica_again(world, checkers, workload, state)),
+            FaultStage::AwaitNewReplica(state) => Some(connect_to_new_replica(world, state)),
+            FaultStage::AwaitStart(state) => {
+                Some(fill_disk_once_started(world, checkers, workload, wipes, state))
+            }
+            FaultStage::AwaitCrash(state) => crash_again(world, checkers, state),
+            FaultStage::AwaitCommitsAfterTransfer(state) => transfer_back(world, checkers, workload, state),
+            FaultStage::WaitUntil(at) => (world.now() < at).then_some(stage),
+            FaultStage::AwaitSuccessor(state) => Some(reconnect_old_leader(world, state)),
+            FaultStage::AwaitOverwrite(state) => Some(await_log_overwrite(world, state)),
+            FaultStage::AwaitDurableIndex(state) => cut_power_once_durable(world, checkers, state),
         };
         if next.as_ref().map(std::mem::discriminant) != Some(waits_for) {
-            let now = self.now();
-            self.trace.note(now, &[28], || format!("the fault's next stage: {next:?}"));
+            let now = world.now();
+            world.trace.note(now, &[28], || format!("the fault's next stage: {next:?}"));
         }
         if let Some(stage) = next {
             self.multi_stage_fault = Some(MultiStageFault { stage, until });
-            self.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
+            world.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
         }
     }
+}
 
-    /// Returns a node's replica of a shard.
-    pub(crate) fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
-        let id = self.nodes[node].id;
-        self.multis().filter(|(host, _)| host.id == id).find_map(|(_, multi)| multi.raft(shard))
-    }
-
-    /// Partitions these two nodes, together, from all others for the given number of election timeouts.
-    fn isolate_pair(&mut self, pair: [usize; 2], timeouts: Nanos) -> FaultStage {
-        let duration_ns = timeouts * self.plan.election_timeout_ns();
+impl Cluster {
+    /// Begins a multi-stage fault. If no shard is suitable, injects a membership change instead, which may make one
+    /// suitable. A run without membership changes isolates a leader instead.
+    pub(super) fn begin_multi_stage_fault(&mut self, kind: FaultKind, node: usize, duration_ns: Nanos) {
+        let stage = match kind {
+            FaultKind::ConcurrentMembershipChanges => {
+                begin_concurrent_changes(&mut self.world, &self.checkers, &mut self.workload, &self.wipes)
+            }
+            FaultKind::ReplaceReplica => {
+                begin_replacing_replica(&mut self.world, &self.checkers, &mut self.workload, &self.wipes)
+            }
+            FaultKind::OverwriteUnsyncedLog => begin_overwriting_unsynced_log(&mut self.world),
+            _ => Some(begin_crashing_during_startup(&mut self.world, &mut self.checkers, node, duration_ns)),
+        };
+        let Some(stage) = stage else {
+            let members_change =
+                self.world.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::MembershipChange);
+            let instead = if members_change { FaultKind::MembershipChange } else { FaultKind::IsolateLeader };
+            return self.inject_fault_at(instead, node);
+        };
         let now = self.now();
-        let others = (0..self.nodes.len()).filter(|node| !pair.contains(node));
-        let id = |node: usize| self.nodes[node].id;
-        let apart: Vec<_> = others.flat_map(|other| pair.map(|one| (id(one), id(other)))).collect();
-        // Cut the connections first, so that the frames held back on them are lost rather than delivered by
-        // `open_all`.
-        for &(one, other) in &apart {
-            self.network.cut(now, one, Some(other));
-        }
-        self.network.open_all(now);
-        self.block(
-            apart.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).collect(),
-            duration_ns,
-        );
-        FaultStage::WaitUntil(now + duration_ns)
+        self.world.trace.note(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
+        self.injector.multi_stage_fault = Some(MultiStageFault { stage, until: now + DURATION_NS_MAX });
+        self.world.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
     }
+}
+
+/// Partitions these two nodes, together, from all others for the given number of election timeouts.
+fn isolate_pair(world: &mut World, pair: [usize; 2], timeouts: Nanos) -> FaultStage {
+    let duration_ns = timeouts * world.plan.election_timeout_ns();
+    let now = world.now();
+    let others = (0..world.nodes.len()).filter(|node| !pair.contains(node));
+    let id = |node: usize| world.nodes[node].id;
+    let apart: Vec<_> = others.flat_map(|other| pair.map(|one| (id(one), id(other)))).collect();
+    // Cut the connections first, so that the frames held back on them are lost rather than delivered by
+    // `open_all`.
+    for &(one, other) in &apart {
+        world.network.cut(now, one, Some(other));
+    }
+    world.network.open_all(now);
+    world.block(
+        apart.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).collect(),
+        duration_ns,
+    );
+    FaultStage::WaitUntil(now + duration_ns)
 }

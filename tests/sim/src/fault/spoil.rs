@@ -2,117 +2,115 @@
 //! report of corruption or of lost entries is explained by an injected fault.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, index};
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
 use crate::world::clock::MS;
 use crate::world::disk::Crash;
+use crate::world::{World, index};
 use floe_shard::{MultiRaft, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 
 const REASON: &str = "the simulator has spoiled it";
 
-impl Cluster {
-    /// Marks one replica of a random shard as corrupt. It then counts as failed, so this is skipped if a node may
-    /// be gone. The shard's other replicas are healthy, except in combined runs, where one more may be corrupt
-    /// already.
-    pub(super) fn corrupt_random_replica(&mut self) {
-        let shards = Vec::from_iter(self.shard_ids());
-        let shard = *self.random.pick(&shards);
-        let node = self.random.index(self.nodes.len());
-        let has_voters =
-            |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
-        let corrupt = self.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
-        // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
-        let is_allowed =
-            !self.has_older_nodes() && self.plan.allows_unknown_outcomes && !self.may_lack_a_node();
-        if is_allowed
-            && corrupt <= usize::from(self.plan.is_combined)
-            && self.multis().all(|(_, multi)| has_voters(multi))
+/// Marks one replica of a random shard as corrupt. It then counts as failed, so this is skipped if a node may
+/// be gone. The shard's other replicas are healthy, except in combined runs, where one more may be corrupt
+/// already.
+pub(super) fn corrupt_random_replica(world: &mut World) {
+    let shards = Vec::from_iter(world.shard_ids());
+    let shard = *world.random.pick(&shards);
+    let node = world.random.index(world.nodes.len());
+    let has_voters =
+        |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
+    let corrupt = world.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
+    // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
+    let is_allowed =
+        !world.has_older_nodes() && world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
+    if is_allowed
+        && corrupt <= usize::from(world.plan.is_combined)
+        && world.multis().all(|(_, multi)| has_voters(multi))
+    {
+        let now = world.now();
+        world.trace.note(now, &[25, node as u64, shard.0], || {
+            format!("{shard} of node {} is marked as corrupt", node + 1)
+        });
+        world.for_each_multi_raft(node, |multi| multi.record_damage(shard, REASON.into()));
+    }
+}
+
+/// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
+/// release.
+pub(crate) fn maybe_retire_unrepairable_node(world: &mut World, node: usize) {
+    if world.damaged.contains(&node) && world.has_older_nodes() && has_unrepairable_replica(world, node) {
+        world.retire_node(node, "an older leader doesn't repair its replica".into());
+    }
+}
+
+/// Acts as an operator whose shard has no leader because half of its voters or more have lost their state.
+///
+/// Such replicas never campaign, so the shard stays down if the healthy ones have shorter logs. Like the loss of a
+/// majority of nodes, that is outside of Floe's promises. The manual's remedy is to put one replica's files back
+/// and restart its node. The simulator only marks replicas as corrupt, so the restart alone does that.
+pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaCheckers) {
+    for shard in Vec::from_iter(world.shard_ids()) {
+        let replicas = world.multis().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
+        let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_damaged(shard)));
+        if let [(id, _, raft), _, ..] = lost[..]
+            && 2 * lost.len() >= raft.membership().voters.len()
+            && world.leader(shard).is_none()
         {
-            let now = self.now();
-            self.trace.note(now, &[25, node as u64, shard.0], || {
-                format!("{shard} of node {} is marked as corrupt", node + 1)
-            });
-            self.for_each_multi_raft(node, |multi| multi.record_damage(shard, REASON.into()));
+            world.crash_node(checkers, index(id), Crash::Process, 10 * MS);
         }
     }
+}
 
-    /// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
-    /// release.
-    pub(crate) fn maybe_retire_unrepairable_node(&mut self, node: usize) {
-        if self.damaged.contains(&node) && self.has_older_nodes() && self.has_unrepairable_replica(node) {
-            self.retire_node(node, "an older leader doesn't repair its replica".into());
-        }
-    }
+fn may_have_lost_data(world: &World) -> bool {
+    !world.damaged.is_empty() || world.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory)
+}
 
-    /// Acts as an operator whose shard has no leader because half of its voters or more have lost their state.
-    ///
-    /// Such replicas never campaign, so the shard stays down if the healthy ones have shorter logs. Like the loss of a
-    /// majority of nodes, that is outside of Floe's promises. The manual's remedy is to put one replica's files back
-    /// and restart its node. The simulator only marks replicas as corrupt, so the restart alone does that.
-    pub(crate) fn restore_lost_majorities(&mut self) {
-        for shard in Vec::from_iter(self.shard_ids()) {
-            let replicas =
-                self.multis().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
-            let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_damaged(shard)));
-            if let [(id, _, raft), _, ..] = lost[..]
-                && 2 * lost.len() >= raft.membership().voters.len()
-                && self.leader(shard).is_none()
-            {
-                self.crash_node(index(id), Crash::Process, 10 * MS);
-            }
-        }
-    }
+fn may_lack_a_node(world: &World) -> bool {
+    may_have_lost_data(world) || world.nodes.iter().any(|node| node.is_condemned)
+}
 
-    fn may_have_lost_data(&self) -> bool {
-        !self.damaged.is_empty() || self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory)
-    }
+/// Whether the node has a corrupt replica that too few other replicas may be left to repair. A restart clears
+/// the mark.
+pub(super) fn has_unrepairable_replica(world: &World, node: usize) -> bool {
+    let mut own = world.multis().filter(|(host, _)| host.id == world.nodes[node].id);
+    own.any(|(_, multi)| multi.damaged_replicas() > 0)
+        && (may_lack_a_node(world) || saw_disk_errors(world, node))
+}
 
-    fn may_lack_a_node(&self) -> bool {
-        self.may_have_lost_data() || self.nodes.iter().any(|node| node.is_condemned)
-    }
+fn saw_disk_errors(world: &World, node: usize) -> bool {
+    let node = &world.nodes[node];
+    node.process.as_ref().is_some_and(|process| node.disk.errors > process.disk_errors_before)
+}
 
-    /// Whether the node has a corrupt replica that too few other replicas may be left to repair. A restart clears
-    /// the mark.
-    pub(super) fn has_unrepairable_replica(&self, node: usize) -> bool {
-        let mut own = self.multis().filter(|(host, _)| host.id == self.nodes[node].id);
-        own.any(|(_, multi)| multi.damaged_replicas() > 0)
-            && (self.may_lack_a_node() || self.saw_disk_errors(node))
+/// A leader may report that a follower has lost acknowledged entries only after a fault that loses durable data.
+/// Crashes and power cuts must never cause that warning.
+pub(crate) fn check_log_losses_are_explained(world: &World, node: usize, core: u16) -> Result<(), Violation> {
+    let Some(process) = &world.nodes[node].process else { return Ok(()) };
+    let losses = process.cores[usize::from(core)].metrics.follower_log_losses.load(Relaxed);
+    if losses == 0 || may_have_lost_data(world) {
+        return Ok(());
     }
+    let detail = format!(
+        "node {} reports a follower that has lost entries, but no fault has destroyed data",
+        node + 1
+    );
+    Err(Violation::new("entries lost", detail))
+}
 
-    fn saw_disk_errors(&self, node: usize) -> bool {
-        let node = &self.nodes[node];
-        node.process.as_ref().is_some_and(|process| node.disk.errors > process.disk_errors_before)
+/// Checks that an injected fault explains a corrupt replica. Otherwise a repair could hide a bug that loses a
+/// file.
+pub(crate) fn check_corruption_is_explained(
+    world: &World,
+    node: usize,
+    multi: &MultiRaft,
+    shard: ShardId,
+) -> Result<(), Violation> {
+    let fault = multi.is_damaged(shard).then(|| multi.status(shard)?.fault).flatten();
+    let Some(fault) = fault.filter(|fault| !fault.contains(REASON)) else { return Ok(()) };
+    if world.nodes[node].disk.explains(&fault) {
+        return Ok(());
     }
-
-    /// A leader may report that a follower has lost acknowledged entries only after a fault that loses durable data.
-    /// Crashes and power cuts must never cause that warning.
-    pub(crate) fn check_log_losses_are_explained(&self, node: usize, core: u16) -> Result<(), Violation> {
-        let Some(process) = &self.nodes[node].process else { return Ok(()) };
-        let losses = process.cores[usize::from(core)].metrics.follower_log_losses.load(Relaxed);
-        if losses == 0 || self.may_have_lost_data() {
-            return Ok(());
-        }
-        let detail = format!(
-            "node {} reports a follower that has lost entries, but no fault has destroyed data",
-            node + 1
-        );
-        Err(Violation::new("entries lost", detail))
-    }
-
-    /// Checks that an injected fault explains a corrupt replica. Otherwise a repair could hide a bug that loses a
-    /// file.
-    pub(crate) fn check_corruption_is_explained(
-        &self,
-        node: usize,
-        multi: &MultiRaft,
-        shard: ShardId,
-    ) -> Result<(), Violation> {
-        let fault = multi.is_damaged(shard).then(|| multi.status(shard)?.fault).flatten();
-        let Some(fault) = fault.filter(|fault| !fault.contains(REASON)) else { return Ok(()) };
-        if self.nodes[node].disk.explains(&fault) {
-            return Ok(());
-        }
-        Err(Violation::new("start", format!("{shard} of node {}: {fault}", node + 1)))
-    }
+    Err(Violation::new("start", format!("{shard} of node {}: {fault}", node + 1)))
 }

@@ -5,11 +5,18 @@
 //! required outcome, ends the fault, and checks that the cluster becomes quiet again.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, index};
+use crate::cluster::Cluster;
 use crate::fault::Fault;
+use crate::fault::support::fail_leader_replica;
+use crate::fault::wipe::Wipes;
+use crate::inspection::step_checks::ReplicaCheckers;
+use crate::inspection::support::healthy_shards;
+use crate::operator::members::is_change_safe;
 use crate::plan::MetaShardMode;
 use crate::run::{IDLE_NS_MAX, LIVENESS_TIMEOUTS};
+use crate::workload::Workload;
 use crate::world::clock::{MS, SEC};
+use crate::world::{World, index};
 use floe_core::op::OpClass;
 use floe_raft::{Nanos, Raft};
 use floe_shard::{MemberChange, ReplicaRole, Seat, ShardId};
@@ -71,28 +78,23 @@ impl Cluster {
     /// Runs a random trial. It is skipped if older nodes keep per-group timers, if the placement driver would
     /// replace an isolated node, or if the run allows no unknown outcomes.
     pub(crate) fn run_random_trial(&mut self) -> Result<(), Violation> {
-        if self.has_older_nodes()
-            || self.plan.meta == MetaShardMode::Elastic
-            || !self.plan.allows_unknown_outcomes
+        if self.world.has_older_nodes()
+            || self.world.plan.meta == MetaShardMode::Elastic
+            || !self.world.plan.allows_unknown_outcomes
         {
             return Ok(());
         }
         // Few clusters have enough voters for `LeaderKeepsMinority`, so prefer it in those that do.
-        let is_large = self.plan.replication > 3 && self.random.percent(30);
-        let trial = if is_large { Trial::LeaderKeepsMinority } else { *self.random.pick(&Trial::ALL) };
+        let is_large = self.world.plan.replication > 3 && self.world.random.percent(30);
+        let trial = if is_large { Trial::LeaderKeepsMinority } else { *self.world.random.pick(&Trial::ALL) };
         // Wait for open requests first. A read whose forwarded copy was lost would be resent during the lapse, and
         // its leader would then notice that it has no quorum.
         if trial == Trial::SupportLapse
-            && !self.run_until(IDLE_NS_MAX, |cluster| !cluster.has_requests_in_flight())?
+            && !self.run_until(IDLE_NS_MAX, |cluster| !has_requests_in_flight(&cluster.world))?
         {
             return Err(Violation::new("one answer", "a request is still in flight in a quiet cluster"));
         }
         self.run_trial(trial).map(|_| ())
-    }
-
-    fn has_requests_in_flight(&self) -> bool {
-        let cores = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores);
-        cores.flat_map(|core| core.clients.values()).any(|(_, class)| *class == OpClass::Shard)
     }
 
     /// Runs a trial on a random shard of a quiet cluster, ends its fault, and checks that the cluster becomes quiet
@@ -101,14 +103,15 @@ impl Cluster {
     /// # Errors
     /// Returns a violation if the required outcome does not occur, or if any other check fails.
     pub fn run_trial(&mut self, trial: Trial) -> Result<bool, Violation> {
-        let Some(group) = self.pick_group_for(trial) else { return Ok(false) };
+        let Some(group) = pick_group_for(&mut self.world, &self.wipes, trial) else { return Ok(false) };
         let now = self.now();
         let TrialGroup { shard, leader, .. } = &group;
-        self.trace
+        self.world
+            .trace
             .note(now, &[29, trial as u64], || format!("{trial:?}: {shard}, led by node {}", leader + 1));
         let outcome = match trial {
             Trial::IsolatedLeader => {
-                self.isolate(group.leader, LONG_NS);
+                self.world.isolate(group.leader, LONG_NS);
                 self.require_new_lease_holder(&group)
             }
             Trial::DeafLeader => self.deafen_leader(&group),
@@ -121,9 +124,9 @@ impl Cluster {
             Trial::DiskStall => self.stall_all_disks(&group),
         };
         let outcome = outcome.and_then(|()| {
-            self.network.slow_links.clear();
-            self.network.open_all(self.queue.now());
-            self.pump_network();
+            self.world.network.slow_links.clear();
+            self.world.network.open_all(self.world.queue.now());
+            self.world.pump_network();
             self.end_fault(&Fault::FailedReplica(group.leader));
             self.wait_until_started()?;
             self.require_quiet()
@@ -134,29 +137,13 @@ impl Cluster {
         outcome.map(|()| true).map_err(with_context)
     }
 
-    fn pick_group_for(&mut self, trial: Trial) -> Option<TrialGroup> {
-        let mut shards = self.healthy_shards();
-        self.random.shuffle(&mut shards);
-        let followers_min = if trial == Trial::LeaderKeepsMinority { 3 } else { 2 };
-        let mut group = shards.into_iter().find_map(|shard| {
-            let leader = self.lease_holder(shard)?;
-            let places = self.descriptor(shard).replicas;
-            let voters = places.iter().filter(|place| place.role == ReplicaRole::Voter);
-            let followers =
-                Vec::from_iter(voters.map(|place| index(place.node)).filter(|node| *node != leader));
-            let is_joint = self.raft_on(leader, shard)?.membership().is_joint();
-            (followers.len() >= followers_min && !is_joint).then_some(TrialGroup { shard, leader, followers })
-        })?;
-        self.random.shuffle(&mut group.followers);
-        Some(group)
-    }
-
     fn deafen_leader(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        let deaf = self.raft_on(group.leader, group.shard).map(Raft::id);
-        self.deafen(group.leader, LONG_NS);
+        let deaf = self.world.raft_on(group.leader, group.shard).map(Raft::id);
+        self.world.deafen(group.leader, LONG_NS);
         // This must happen before the silent connections are closed, because that would also free the followers.
-        self.require(group, "followers stay bound", 3 * self.plan.election_timeout_ns(), |cluster| {
-            let mut rafts = group.followers.iter().filter_map(|&node| cluster.raft_on(node, group.shard));
+        self.require(group, "followers stay bound", 3 * self.world.plan.election_timeout_ns(), |cluster| {
+            let mut rafts =
+                group.followers.iter().filter_map(|&node| cluster.world.raft_on(node, group.shard));
             !rafts.any(|raft| raft.is_supporting() && raft.tied_to().map(|(leader, _)| leader) == deaf)
         })?;
         self.require_new_lease_holder(group)
@@ -167,80 +154,87 @@ impl Cluster {
         // that one.
         let majority = group.followers.len().div_ceil(2) + 1;
         for &node in &group.followers[1..majority] {
-            self.part(group.leader, node, LONG_NS);
+            self.world.part(group.leader, node, LONG_NS);
         }
         for &node in &group.followers[majority..] {
-            self.isolate(node, LONG_NS);
+            self.world.isolate(node, LONG_NS);
         }
         self.require_new_lease_holder(group)
     }
 
     fn lose_releases(&mut self, group: &TrialGroup) -> Result<(), Violation> {
         for &node in &group.followers {
-            self.blackhole(group.leader, node);
+            self.world.blackhole(group.leader, node);
         }
-        self.fail_leader_replica(group.leader, group.shard, LONG_NS);
-        self.run_for(self.plan.shard.raft.heartbeat_interval_ns + MS)?;
-        self.cut_connections(group.leader);
+        fail_leader_replica(&mut self.world, group.leader, group.shard, LONG_NS);
+        self.run_for(self.world.plan.shard.raft.heartbeat_interval_ns + MS)?;
+        self.world.cut_connections(group.leader);
         self.require_new_lease_holder(group)
     }
 
     fn overtake_append(&mut self, group: &TrialGroup) -> Result<(), Violation> {
         // The append arrives after the releases, and usually before the followers' timers expire.
-        let delay_ns = 2 * self.plan.shard.raft.heartbeat_interval_ns;
-        self.slow_links(self.links_from(group.leader), delay_ns, LONG_NS);
-        self.write_to(group);
+        let delay_ns = 2 * self.world.plan.shard.raft.heartbeat_interval_ns;
+        self.world.slow_links(self.world.links_from(group.leader), delay_ns, LONG_NS);
+        write_to(&mut self.world, &self.checkers, &mut self.workload, group);
         self.run_for(MS)?;
-        self.fail_leader_replica(group.leader, group.shard, LONG_NS);
+        fail_leader_replica(&mut self.world, group.leader, group.shard, LONG_NS);
         self.require_new_lease_holder(group)
     }
 
     fn remove_unannounced(&mut self, group: &TrialGroup) -> Result<(), Violation> {
         let shard = group.shard;
         let follower = group.followers[0];
-        let link = (self.nodes[group.leader].id, self.nodes[follower].id);
+        let link = (self.world.nodes[group.leader].id, self.world.nodes[follower].id);
         let changes = vec![MemberChange { node: link.1, to: Seat::Vacant }];
-        if !self.is_change_safe(&self.descriptor(shard), &changes) {
+        if !is_change_safe(&self.world, &self.workload, &self.wipes, &self.world.descriptor(shard), &changes)
+        {
             return Ok(());
         }
-        self.slow_links(vec![link], LONG_NS, LONG_NS);
+        self.world.slow_links(vec![link], LONG_NS, LONG_NS);
         self.request_membership_change(group.leader, shard, changes, false);
-        self.run_for(FAREWELL_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns)?;
-        self.network.slow_links.clear();
-        self.cut_connections(follower);
-        self.require(group, "removed", self.timeout_ns(), |cluster| {
-            cluster.raft_on(follower, shard).is_none()
-                || cluster.descriptor(shard).replica_on(link.1).is_some()
+        self.run_for(FAREWELL_INTERVALS * self.world.plan.shard.raft.heartbeat_interval_ns)?;
+        self.world.network.slow_links.clear();
+        self.world.cut_connections(follower);
+        self.require(group, "removed", timeout_ns(&self.world), |cluster| {
+            cluster.world.raft_on(follower, shard).is_none()
+                || cluster.world.descriptor(shard).replica_on(link.1).is_some()
         })
     }
 
     fn write_without_follower(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        self.isolate(group.followers[0], LONG_NS);
-        self.write_to(group);
-        self.run_for(4 * self.plan.election_timeout_ns())?;
+        self.world.isolate(group.followers[0], LONG_NS);
+        write_to(&mut self.world, &self.checkers, &mut self.workload, group);
+        self.run_for(4 * self.world.plan.election_timeout_ns())?;
         // Discard the frames that were held back: the append, and the follower's pre-votes.
-        self.cut_connections(group.followers[0]);
+        self.world.cut_connections(group.followers[0]);
         Ok(())
     }
 
     fn lapse_support(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        let lapse_ns = 2 * self.plan.election_timeout_ns();
-        for (one, other) in (0..self.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other))) {
-            self.part(one, other, if [one, other].contains(&group.leader) { lapse_ns } else { LONG_NS });
+        let lapse_ns = 2 * self.world.plan.election_timeout_ns();
+        for (one, other) in
+            (0..self.world.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other)))
+        {
+            self.world.part(
+                one,
+                other,
+                if [one, other].contains(&group.leader) { lapse_ns } else { LONG_NS },
+            );
         }
         // A leader that appends an entry during the lapse, for example to expire sessions, notices that it has no
         // quorum. It may step down.
-        let last = self.raft_on(group.leader, group.shard).map(Raft::last_mark);
+        let last = self.world.raft_on(group.leader, group.shard).map(Raft::last_mark);
         self.require_same_term(group, lapse_ns, |raft| Some(raft.last_mark()) != last)
     }
 
     fn stall_all_disks(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        let duration_ns = self.random.between(1, 3) * SEC;
-        for node in 0..self.nodes.len() {
-            self.stall_disk(node, duration_ns);
+        let duration_ns = self.world.random.between(1, 3) * SEC;
+        for node in 0..self.world.nodes.len() {
+            self.world.stall_disk(node, duration_ns);
         }
-        self.write_to(group);
-        self.require_same_term(group, duration_ns + self.plan.election_timeout_ns(), |_| false)
+        write_to(&mut self.world, &self.checkers, &mut self.workload, group);
+        self.require_same_term(group, duration_ns + self.world.plan.election_timeout_ns(), |_| false)
     }
 
     /// Checks that the leader holds its lease in the same term after `duration_ns`, unless it transfers its leadership
@@ -251,20 +245,20 @@ impl Cluster {
         duration_ns: Nanos,
         may_step_down: impl Fn(&Raft) -> bool,
     ) -> Result<(), Violation> {
-        let Some(term) = self.raft_on(group.leader, group.shard).map(Raft::term) else { return Ok(()) };
+        let Some(term) = self.world.raft_on(group.leader, group.shard).map(Raft::term) else { return Ok(()) };
         let end = self.now() + duration_ns;
-        self.require(group, "needless election", duration_ns + self.timeout_ns(), |cluster| {
-            let raft = cluster.raft_on(group.leader, group.shard);
+        self.require(group, "needless election", duration_ns + timeout_ns(&self.world), |cluster| {
+            let raft = cluster.world.raft_on(group.leader, group.shard);
             raft.filter(|raft| raft.is_leader() && raft.term() == term).is_some_and(|raft| {
-                let is_back = cluster.now() >= end && cluster.lease_holder(group.shard).is_some();
+                let is_back = cluster.now() >= end && cluster.world.lease_holder(group.shard).is_some();
                 is_back || raft.status().transfer_to.is_some() || may_step_down(raft)
             })
         })
     }
 
     fn require_new_lease_holder(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        self.require(group, "no leader", self.timeout_ns(), |cluster| {
-            cluster.lease_holder(group.shard).is_some_and(|node| node != group.leader)
+        self.require(group, "no leader", timeout_ns(&self.world), |cluster| {
+            cluster.world.lease_holder(group.shard).is_some_and(|node| node != group.leader)
         })
     }
 
@@ -279,21 +273,42 @@ impl Cluster {
             return Ok(());
         }
         let ms = within / MS;
-        let replicas = self.describe(group.shard);
+        let replicas = self.world.describe(group.shard);
         Err(Violation::new(property, format!("node {} led it; {ms} ms later:\n{replicas}", group.leader + 1)))
     }
+}
 
-    fn timeout_ns(&self) -> Nanos {
-        2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns()
-    }
+fn has_requests_in_flight(world: &World) -> bool {
+    let cores = world.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores);
+    cores.flat_map(|core| core.clients.values()).any(|(_, class)| *class == OpClass::Shard)
+}
 
-    /// Sends the leader one write, if the clients have a key in its shard.
-    fn write_to(&mut self, group: &TrialGroup) {
-        let descriptor = self.shards.iter().find(|descriptor| descriptor.shard == group.shard);
-        if let Some(key) = descriptor.and_then(|descriptor| self.clients.keys_of_shard(descriptor).last()) {
-            let client = self.operator();
-            let call = self.clients.put(self.queue.now(), client, key);
-            self.send_call(client, group.leader, call);
-        }
+fn pick_group_for(world: &mut World, wipes: &Wipes, trial: Trial) -> Option<TrialGroup> {
+    let mut shards = healthy_shards(world, wipes);
+    world.random.shuffle(&mut shards);
+    let followers_min = if trial == Trial::LeaderKeepsMinority { 3 } else { 2 };
+    let mut group = shards.into_iter().find_map(|shard| {
+        let leader = world.lease_holder(shard)?;
+        let places = world.descriptor(shard).replicas;
+        let voters = places.iter().filter(|place| place.role == ReplicaRole::Voter);
+        let followers = Vec::from_iter(voters.map(|place| index(place.node)).filter(|node| *node != leader));
+        let is_joint = world.raft_on(leader, shard)?.membership().is_joint();
+        (followers.len() >= followers_min && !is_joint).then_some(TrialGroup { shard, leader, followers })
+    })?;
+    world.random.shuffle(&mut group.followers);
+    Some(group)
+}
+
+fn timeout_ns(world: &World) -> Nanos {
+    2 * LIVENESS_TIMEOUTS * world.plan.election_timeout_ns()
+}
+
+/// Sends the leader one write, if the clients have a key in its shard.
+fn write_to(world: &mut World, checkers: &ReplicaCheckers, workload: &mut Workload, group: &TrialGroup) {
+    let descriptor = world.shards.iter().find(|descriptor| descriptor.shard == group.shard);
+    if let Some(key) = descriptor.and_then(|descriptor| workload.clients.keys_of_shard(descriptor).last()) {
+        let client = workload.operator();
+        let call = workload.clients.put(world.queue.now(), client, key);
+        workload.send_call(world, checkers, client, group.leader, call);
     }
 }

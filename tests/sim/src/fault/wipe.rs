@@ -13,11 +13,15 @@
 //! shard.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Event, index};
+use crate::cluster::Cluster;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::operator::elastic::REPORT_EVERY_NS;
 use crate::plan::{FaultKind, MetaShardMode};
+use crate::workload::Workload;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::{Crash, Disk};
+use crate::world::event::Event;
+use crate::world::{World, index};
 use floe_core::placement::{Change, MemberState};
 use floe_raft::{Nanos, ReplicaId};
 use floe_shard::{
@@ -69,13 +73,115 @@ impl Wipes {
         let lost = Vec::from_iter(replicas.filter(|&replica| self.lost.contains(&(split.shard, replica))));
         self.lost.extend(lost.into_iter().map(|replica| (split.child, replica)));
     }
+
+    /// Whether a shard's members may change. They may not while a wipe is pending, or while one of them is a lost
+    /// replica.
+    pub(crate) fn may_change_members(&self, world: &World, descriptor: &Descriptor) -> bool {
+        self.pending_wipe_until <= world.now() && !self.has_lost_member(descriptor)
+    }
+
+    /// Starts the operator's procedure to readmit a node that has lost its directory.
+    pub(crate) fn readmit(&mut self, world: &mut World, node: usize) {
+        self.readmitting.insert(node, ReadmissionStage::Evict);
+        world.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
+    }
+
+    /// Ends a node's process, empties its directory, and starts it again after `downtime_ns`.
+    pub(crate) fn wipe(
+        &mut self,
+        world: &mut World,
+        checkers: &mut ReplicaCheckers,
+        node: usize,
+        downtime_ns: Nanos,
+    ) {
+        let id = world.nodes[node].id;
+        let outdated = world.shards.iter().map(|shard| world.descriptor(shard.shard)).collect();
+        self.outdated.insert(node, outdated);
+        for shard in world.shard_ids() {
+            let here = world.multis().filter(|(host, _)| host.id == id);
+            let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
+            let initial_shards = world.shards.iter().find(|initial_shards| initial_shards.shard == shard);
+            let descriptor = world.newest_descriptor(shard).or(initial_shards);
+            let placed =
+                descriptor.and_then(|descriptor| descriptor.replica_on(id)).map(|place| place.replica);
+            self.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
+        }
+
+        world.end_node(checkers, node, Crash::Process);
+        if let Some(stage) = self.readmitting.get_mut(&node) {
+            // The peers may have recorded this directory as well, so the procedure starts over.
+            *stage = ReadmissionStage::Evict;
+        }
+        let now = world.now();
+        world.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
+
+        let Disk { random, profile, .. } = &mut world.nodes[node].disk;
+        let empty = Disk::new(random.fork(), profile.clone());
+        let full = std::mem::replace(&mut world.nodes[node].disk, empty);
+        // Completion events of the old disk are still queued, so their tickets must not be reused.
+        world.nodes[node].disk.ticket_next = full.ticket_next;
+        world.nodes[node].disk.errors = full.errors;
+        world.nodes[node].boot_epoch.clear();
+        checkers.recovery.forget(id);
+        world.nodes[node].papers.wipe();
+        let incarnation = world.nodes[node].incarnation;
+        world.queue.after(downtime_ns, Event::Restart(node, incarnation));
+    }
+
+    /// Whether this replica was lost with its node's directory.
+    pub(crate) fn is_lost(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.lost.contains(&(shard, replica))
+    }
+
+    /// Whether a shard still counts on a replica that is lost.
+    pub(crate) fn has_lost_member(&self, descriptor: &Descriptor) -> bool {
+        descriptor.replicas.iter().any(|place| self.is_lost(descriptor.shard, place.replica))
+    }
+
+    /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
+    /// shard.
+    fn request_lost_replicas(&self, world: &mut World, node: usize) {
+        let id = world.nodes[node].id;
+        let now = world.now();
+        for descriptor in self.outdated[&node].iter().filter(|descriptor| descriptor.replica_on(id).is_some())
+        {
+            let shard = descriptor.shard;
+            let sender = *world.random.pick(&descriptor.replicas);
+            let core = |node| {
+                let cores = world.nodes[index(node)].process.as_ref()?.cores.len() as u16;
+                Some(CoreAddr { node, core: shard.core(cores) })
+            };
+            let Some((from, to)) = core(sender.node).zip(core(id)) else { continue };
+            let descriptor = Box::new(descriptor.clone());
+            let messages =
+                vec![PeerMessage::Placement { shard, from: sender.replica, to: sender.replica, descriptor }];
+            let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
+            world.network.send(now, from, to, &frame, false);
+        }
+        world.pump_network();
+    }
+
+    /// Whether every shard keeps a quorum without this node, regardless of what is elected or committed next.
+    fn is_safe_to_wipe(&self, world: &World, workload: &Workload, node: usize) -> bool {
+        let id = world.nodes[node].id;
+        let keeps_quorum = |descriptor: &Descriptor| {
+            let voters = descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count();
+            !self.has_lost_member(descriptor) && (descriptor.replica_on(id).is_none() || voters > 2)
+        };
+        world.nodes.iter().all(|other| other.is_started())
+            && !is_membership_changing(world, workload)
+            && world.shards.iter().all(|shard| keeps_quorum(&world.descriptor(shard.shard)))
+            && (world.plan.meta == MetaShardMode::Absent
+                || is_meta_shard_settled(world)
+                    && world.newest_descriptor(ShardId::META).is_some_and(keeps_quorum))
+    }
 }
 
 impl Cluster {
     /// Wipes directories as soon as that is safe. See [`Self::try_wipe`].
     pub(crate) fn wipe_when_safe(&mut self, node: usize, duration_ns: Nanos) {
         let patience =
-            if self.plan.meta == MetaShardMode::Absent { TIMEOUT_NS } else { TIMEOUT_WITH_META_NS };
+            if self.world.plan.meta == MetaShardMode::Absent { TIMEOUT_NS } else { TIMEOUT_WITH_META_NS };
         self.wipes.pending_wipe_until = self.now() + patience;
         self.try_wipe(node, duration_ns);
     }
@@ -84,102 +190,50 @@ impl Cluster {
     /// only kills the node's process.
     pub(crate) fn try_wipe(&mut self, node: usize, duration_ns: Nanos) {
         // Bootstrapping needs every node, so nothing is wiped before the first election.
-        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let has_meta = self.world.plan.meta != MetaShardMode::Absent;
         let is_busy = has_meta && !self.wipes.readmitting.is_empty();
-        let may_wipe =
-            self.safety.elections > 0 && !self.may_corrupt_disks() && self.faults_enabled && !is_busy;
-        let is_spare = |node: &usize| may_wipe && !has_meta && self.is_spare(*node);
-        let spare: Vec<usize> = (0..self.nodes.len()).filter(is_spare).collect();
-        if !spare.is_empty() && self.random.percent(60) {
-            self.count_fault(FaultKind::WipeDirectory, spare[0]);
+        let may_wipe = self.checkers.safety.elections > 0
+            && !self.world.may_corrupt_disks()
+            && self.world.faults_enabled
+            && !is_busy;
+        let is_spare = |node: &usize| may_wipe && !has_meta && is_spare(&self.world, &self.workload, *node);
+        let spare: Vec<usize> = (0..self.world.nodes.len()).filter(is_spare).collect();
+        if !spare.is_empty() && self.world.random.percent(60) {
+            self.world.count_fault(FaultKind::WipeDirectory, spare[0]);
             for node in spare {
                 self.forget_directory(node);
                 self.wipe(node, duration_ns);
             }
-        } else if may_wipe && self.is_safe_to_wipe(node) {
-            self.count_fault(FaultKind::WipeDirectory, node);
+        } else if may_wipe && self.wipes.is_safe_to_wipe(&self.world, &self.workload, node) {
+            self.world.count_fault(FaultKind::WipeDirectory, node);
             self.wipe(node, duration_ns);
-            if has_meta || self.random.percent(80) {
-                self.readmit(node);
+            if has_meta || self.world.random.percent(80) {
+                self.wipes.readmit(&mut self.world, node);
             }
         } else if may_wipe && self.now() < self.wipes.pending_wipe_until {
-            return self.queue.after(5 * MS, Event::WipeDirectory(node, duration_ns));
-        } else if self.faults_enabled {
+            return self.world.queue.after(5 * MS, Event::WipeDirectory(node, duration_ns));
+        } else if self.world.faults_enabled {
             self.inject_fault_at(FaultKind::Kill, node);
         }
         self.wipes.pending_wipe_until = 0;
     }
 
-    /// Whether a shard's members may change. They may not while a wipe is pending, or while one of them is a lost
-    /// replica.
-    pub(crate) fn may_change_members(&self, descriptor: &Descriptor) -> bool {
-        self.wipes.pending_wipe_until <= self.now() && !self.has_lost_member(descriptor)
-    }
-
-    /// Starts the operator's procedure to readmit a node that has lost its directory.
-    pub fn readmit(&mut self, node: usize) {
-        self.wipes.readmitting.insert(node, ReadmissionStage::Evict);
-        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
-    }
-
-    /// Ends a node's process, empties its directory, and starts it again after `downtime_ns`.
-    pub fn wipe(&mut self, node: usize, downtime_ns: Nanos) {
-        let id = self.nodes[node].id;
-        let outdated = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
-        self.wipes.outdated.insert(node, outdated);
-        for shard in self.shard_ids() {
-            let here = self.multis().filter(|(host, _)| host.id == id);
-            let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
-            let initial_shards = self.shards.iter().find(|initial_shards| initial_shards.shard == shard);
-            let descriptor = self.newest_descriptor(shard).or(initial_shards);
-            let placed =
-                descriptor.and_then(|descriptor| descriptor.replica_on(id)).map(|place| place.replica);
-            self.wipes.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
-        }
-
-        self.end_node(node, Crash::Process);
-        if let Some(stage) = self.wipes.readmitting.get_mut(&node) {
-            // The peers may have recorded this directory as well, so the procedure starts over.
-            *stage = ReadmissionStage::Evict;
-        }
-        let now = self.now();
-        self.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
-
-        let Disk { random, profile, .. } = &mut self.nodes[node].disk;
-        let empty = Disk::new(random.fork(), profile.clone());
-        let full = std::mem::replace(&mut self.nodes[node].disk, empty);
-        // Completion events of the old disk are still queued, so their tickets must not be reused.
-        self.nodes[node].disk.ticket_next = full.ticket_next;
-        self.nodes[node].disk.errors = full.errors;
-        self.nodes[node].boot_epoch.clear();
-        self.recovery.forget(id);
-        self.nodes[node].papers.wipe();
-        let incarnation = self.nodes[node].incarnation;
-        self.queue.after(downtime_ns, Event::Restart(node, incarnation));
-    }
-
-    /// Whether this replica was lost with its node's directory.
-    pub(crate) fn is_lost(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.wipes.lost.contains(&(shard, replica))
-    }
-
-    /// Whether a shard still counts on a replica that is lost.
-    pub(crate) fn has_lost_member(&self, descriptor: &Descriptor) -> bool {
-        descriptor.replicas.iter().any(|place| self.is_lost(descriptor.shard, place.replica))
-    }
-
     /// Takes the next step in readmitting a node, which corresponds to one pass of `floe evict` or `floe admit`.
     pub(crate) fn advance_readmission(&mut self, node: usize) {
         let Some(&stage) = self.wipes.readmitting.get(&node) else { return };
-        let id = self.nodes[node].id.0;
-        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let id = self.world.nodes[node].id.0;
+        let has_meta = self.world.plan.meta != MetaShardMode::Absent;
         let standing =
-            self.elastic.registry.as_ref().and_then(|registry| registry.node(id)).map(|record| record.state);
+            self.world.registry.as_ref().and_then(|registry| registry.node(id)).map(|record| record.state);
         let next = match stage {
-            _ if !self.faults_enabled && (!has_meta || stage == ReadmissionStage::AddReplicas) => None,
-            ReadmissionStage::Evict if self.request_evict_or_add(node, false) => Some(stage),
+            _ if !self.world.faults_enabled && (!has_meta || stage == ReadmissionStage::AddReplicas) => None,
+            ReadmissionStage::Evict
+                if request_evict_or_add(&mut self.world, &self.checkers, &mut self.workload, node, false) =>
+            {
+                Some(stage)
+            }
             ReadmissionStage::Evict if has_meta && standing != Some(MemberState::Evicted) => {
-                self.request_change(Change::Evict(id));
+                self.world.request_change(Change::Evict(id));
                 Some(stage)
             }
             ReadmissionStage::Evict if !self.forget_directory(node) => Some(stage),
@@ -187,20 +241,21 @@ impl Cluster {
                 Some(if has_meta { ReadmissionStage::Admit } else { ReadmissionStage::AddReplicas })
             }
             ReadmissionStage::Admit if standing != Some(MemberState::Active) => {
-                self.request_change(Change::Admit(id));
+                self.world.request_change(Change::Admit(id));
                 Some(stage)
             }
             ReadmissionStage::Admit => {
                 Some(ReadmissionStage::RequestLostReplicas(self.now() + REQUEST_LOST_REPLICAS_FOR_NS))
             }
             ReadmissionStage::RequestLostReplicas(until) if self.now() < until => {
-                self.request_lost_replicas(node);
+                self.wipes.request_lost_replicas(&mut self.world, node);
                 Some(stage)
             }
             ReadmissionStage::RequestLostReplicas(_) => Some(ReadmissionStage::AddReplicas),
             ReadmissionStage::AddReplicas => {
-                self.record_directory(node);
-                self.request_evict_or_add(node, true).then_some(stage)
+                self.world.record_directory(node);
+                request_evict_or_add(&mut self.world, &self.checkers, &mut self.workload, node, true)
+                    .then_some(stage)
             }
         };
         let Some(next) = next else {
@@ -208,7 +263,7 @@ impl Cluster {
             return;
         };
         self.wipes.readmitting.insert(node, next);
-        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
+        self.world.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
     }
 
     /// Waits until the operator has readmitted all nodes, in runs in which that continues after healing.
@@ -217,142 +272,112 @@ impl Cluster {
             return Ok(());
         }
         let detail =
-            format!("nodes are not readmitted: {:?}\n{:?}", self.wipes.readmitting, self.elastic.registry);
+            format!("nodes are not readmitted: {:?}\n{:?}", self.wipes.readmitting, self.world.registry);
         Err(Violation::new("liveness", detail))
-    }
-
-    /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
-    /// shard.
-    fn request_lost_replicas(&mut self, node: usize) {
-        let id = self.nodes[node].id;
-        let now = self.now();
-        for descriptor in
-            self.wipes.outdated[&node].iter().filter(|descriptor| descriptor.replica_on(id).is_some())
-        {
-            let shard = descriptor.shard;
-            let sender = *self.random.pick(&descriptor.replicas);
-            let core = |node| {
-                let cores = self.nodes[index(node)].process.as_ref()?.cores.len() as u16;
-                Some(CoreAddr { node, core: shard.core(cores) })
-            };
-            let Some((from, to)) = core(sender.node).zip(core(id)) else { continue };
-            let descriptor = Box::new(descriptor.clone());
-            let messages =
-                vec![PeerMessage::Placement { shard, from: sender.replica, to: sender.replica, descriptor }];
-            let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
-            self.network.send(now, from, to, &frame, false);
-        }
-        self.pump_network();
-    }
-
-    /// Asks for a node to be removed from every shard or, if `is_adding`, to be added to those that lack a voter.
-    /// Returns whether there was anything to ask for.
-    fn request_evict_or_add(&mut self, node: usize, is_adding: bool) -> bool {
-        let id = self.nodes[node].id;
-        let descriptors: Vec<_> = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
-        let replication = self.plan.replication;
-        let mut has_requested = false;
-        for descriptor in descriptors {
-            let place = descriptor.replica_on(id);
-            let to = match place.map(|place| place.role) {
-                Some(_) if !is_adding => Seat::Vacant,
-                Some(ReplicaRole::Learner) => Seat::Voter,
-                None if is_adding && descriptor.replicas.len() < replication => Seat::Learner,
-                _ => continue,
-            };
-            has_requested = true;
-            let recipient = self.leader(descriptor.shard).unwrap_or(node);
-            self.request_membership_change(
-                recipient,
-                descriptor.shard,
-                vec![MemberChange { node: id, to }],
-                false,
-            );
-        }
-        has_requested
     }
 
     /// Makes each other node forget this node's directory, unless one of its replicas still counts on it. Returns
     /// whether all of them have forgotten it.
     pub fn forget_directory(&mut self, node: usize) -> bool {
-        let id = self.nodes[node].id;
-        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
+        let id = self.world.nodes[node].id;
+        let others: Vec<usize> = (0..self.world.nodes.len()).filter(|other| *other != node).collect();
         let can_forget = |cluster: &Self, other: usize| {
-            cluster.nodes[other].is_started()
-                && !cluster.has_descriptor_matching(other, |descriptor| descriptor.replica_on(id).is_some())
+            cluster.world.nodes[other].is_started()
+                && !has_descriptor_matching(&cluster.world, other, |descriptor| {
+                    descriptor.replica_on(id).is_some()
+                })
         };
         let mut have_all_forgotten = true;
         for other in others {
             if can_forget(self, other) {
-                self.nodes[other].papers.incarnations.forget(id);
-                self.nodes[other].save_peers();
+                self.world.nodes[other].papers.incarnations.forget(id);
+                self.world.nodes[other].save_peers();
             } else {
                 have_all_forgotten = false;
             }
         }
         have_all_forgotten
     }
+}
 
-    /// Whether any replica on a node has a descriptor that satisfies `wanted`.
-    fn has_descriptor_matching(&self, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
-        let here = self.multis().filter(|(host, _)| index(host.id) == node);
-        let mut descriptors =
-            here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
-        descriptors.any(wanted)
-    }
-
-    /// Whether all nodes are running, and no replica anywhere considers this node a member.
-    fn is_spare(&self, node: usize) -> bool {
-        let id = self.nodes[node].id;
-        self.nodes.iter().all(|other| other.is_started())
-            && !self.has_descriptor_matching(node, |_| true)
-            && (0..self.nodes.len())
-                .all(|other| !self.has_descriptor_matching(other, |shard| shard.replica_on(id).is_some()))
-            && !self.is_membership_changing()
-    }
-
-    /// Whether every shard keeps a quorum without this node, regardless of what is elected or committed next.
-    fn is_safe_to_wipe(&self, node: usize) -> bool {
-        let id = self.nodes[node].id;
-        let keeps_quorum = |descriptor: &Descriptor| {
-            let voters = descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count();
-            !self.has_lost_member(descriptor) && (descriptor.replica_on(id).is_none() || voters > 2)
+/// Asks for a node to be removed from every shard or, if `is_adding`, to be added to those that lack a voter.
+/// Returns whether there was anything to ask for.
+fn request_evict_or_add(
+    world: &mut World,
+    checkers: &ReplicaCheckers,
+    workload: &mut Workload,
+    node: usize,
+    is_adding: bool,
+) -> bool {
+    let id = world.nodes[node].id;
+    let descriptors: Vec<_> = world.shards.iter().map(|shard| world.descriptor(shard.shard)).collect();
+    let replication = world.plan.replication;
+    let mut has_requested = false;
+    for descriptor in descriptors {
+        let place = descriptor.replica_on(id);
+        let to = match place.map(|place| place.role) {
+            Some(_) if !is_adding => Seat::Vacant,
+            Some(ReplicaRole::Learner) => Seat::Voter,
+            None if is_adding && descriptor.replicas.len() < replication => Seat::Learner,
+            _ => continue,
         };
-        self.nodes.iter().all(|other| other.is_started())
-            && !self.is_membership_changing()
-            && self.shards.iter().all(|shard| keeps_quorum(&self.descriptor(shard.shard)))
-            && (self.plan.meta == MetaShardMode::Absent
-                || self.is_meta_shard_settled()
-                    && self.newest_descriptor(ShardId::META).is_some_and(keeps_quorum))
+        has_requested = true;
+        let recipient = world.leader(descriptor.shard).unwrap_or(node);
+        workload.request_membership_change(
+            world,
+            checkers,
+            recipient,
+            descriptor.shard,
+            vec![MemberChange { node: id, to }],
+            false,
+        );
     }
+    has_requested
+}
 
-    /// Whether the meta shard has all its replicas, and neither a move nor a split is ordered.
-    fn is_meta_shard_settled(&self) -> bool {
-        let (Some(registry), Some(meta)) = (&self.elastic.registry, self.newest_descriptor(ShardId::META))
-        else {
-            return false;
-        };
-        let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
-        registry.moves().next().is_none()
-            && registry.splits().next().is_none()
-            && self.multis().filter(is_current).count() == meta.replicas.len()
-    }
+/// Whether any replica on a node has a descriptor that satisfies `wanted`.
+fn has_descriptor_matching(world: &World, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
+    let here = world.multis().filter(|(host, _)| index(host.id) == node);
+    let mut descriptors =
+        here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
+    descriptors.any(wanted)
+}
 
-    /// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
-    pub(crate) fn is_membership_changing(&self) -> bool {
-        let epoch = |shard| self.descriptor(shard).epoch.membership;
-        let is_behind = |shard: ShardId| {
-            let epoch = epoch(shard);
-            self.multis().any(|(_, multi)| {
-                let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
-                    return false;
-                };
-                let applied = multi.status(shard).map_or(0, |status| status.applied.index);
-                descriptor.epoch.membership < epoch
-                    || raft.membership_index() > applied
-                    || multi.has_waiting_change(shard)
-            })
-        };
-        self.has_operator_requests_in_flight() || self.shards.iter().any(|shard| is_behind(shard.shard))
-    }
+/// Whether all nodes are running, and no replica anywhere considers this node a member.
+fn is_spare(world: &World, workload: &Workload, node: usize) -> bool {
+    let id = world.nodes[node].id;
+    world.nodes.iter().all(|other| other.is_started())
+        && !has_descriptor_matching(world, node, |_| true)
+        && (0..world.nodes.len())
+            .all(|other| !has_descriptor_matching(world, other, |shard| shard.replica_on(id).is_some()))
+        && !is_membership_changing(world, workload)
+}
+
+/// Whether the meta shard has all its replicas, and neither a move nor a split is ordered.
+fn is_meta_shard_settled(world: &World) -> bool {
+    let (Some(registry), Some(meta)) = (&world.registry, world.newest_descriptor(ShardId::META)) else {
+        return false;
+    };
+    let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
+    registry.moves().next().is_none()
+        && registry.splits().next().is_none()
+        && world.multis().filter(is_current).count() == meta.replicas.len()
+}
+
+/// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
+pub(crate) fn is_membership_changing(world: &World, workload: &Workload) -> bool {
+    let epoch = |shard| world.descriptor(shard).epoch.membership;
+    let is_behind = |shard: ShardId| {
+        let epoch = epoch(shard);
+        world.multis().any(|(_, multi)| {
+            let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
+                return false;
+            };
+            let applied = multi.status(shard).map_or(0, |status| status.applied.index);
+            descriptor.epoch.membership < epoch
+                || raft.membership_index() > applied
+                || multi.has_waiting_change(shard)
+        })
+    };
+    workload.has_operator_requests_in_flight() || world.shards.iter().any(|shard| is_behind(shard.shard))
 }

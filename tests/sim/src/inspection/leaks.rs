@@ -19,6 +19,8 @@
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
+use crate::fault::wipe::Wipes;
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::Crash;
 use crate::world::machine::{Machine, tree_of};
@@ -45,45 +47,51 @@ impl Cluster {
         if self.wait_for_no_leaks()?.is_empty() {
             return Ok(());
         }
-        for node in 0..self.nodes.len() {
+        for node in 0..self.world.nodes.len() {
             let saw_disk_errors =
-                |process: &Process| self.nodes[node].disk.errors > process.disk_errors_before;
-            if self.nodes[node].process.as_ref().is_some_and(saw_disk_errors) {
-                self.end_node(node, Crash::Process);
+                |process: &Process| self.world.nodes[node].disk.errors > process.disk_errors_before;
+            if self.world.nodes[node].process.as_ref().is_some_and(saw_disk_errors) {
+                self.world.end_node(&mut self.checkers, node, Crash::Process);
                 self.start_node(node);
             }
         }
         self.wait_until_started()?;
         let mut orphans = self.wait_for_no_leaks()?;
-        if !orphans.is_empty() && (self.has_absent_member() || self.plan.machine == Machine::RealStore) {
-            self.run_for(if self.has_absent_member() { RESUMABLE_NS } else { HELD_NS_MAX })?;
+        if !orphans.is_empty()
+            && (has_absent_member(&self.world, &self.wipes) || self.world.plan.machine == Machine::RealStore)
+        {
+            self.run_for(if has_absent_member(&self.world, &self.wipes) {
+                RESUMABLE_NS
+            } else {
+                HELD_NS_MAX
+            })?;
             orphans = self.wait_for_no_leaks()?;
         }
         if orphans.is_empty() { Ok(()) } else { Err(Violation::new("leak", orphans.join("\n"))) }
-    }
-
-    /// Whether some node or replica is permanently lost.
-    fn has_absent_member(&self) -> bool {
-        self.nodes.iter().any(|node| node.is_condemned)
-            || self
-                .shards
-                .iter()
-                .filter_map(|descriptor| self.newest_descriptor(descriptor.shard))
-                .any(|descriptor| self.has_lost_member(descriptor))
     }
 
     /// Waits for the orphaned files to disappear, and returns those that remain.
     fn wait_for_no_leaks(&mut self) -> Result<Vec<String>, Violation> {
         let end = self.now() + TIMEOUT_NS;
         loop {
-            self.drop_checkpoints();
-            let orphans: Vec<String> = self.nodes.iter().flat_map(orphaned_files_on).collect();
+            self.transactions.drop_checkpoints(&self.world);
+            let orphans: Vec<String> = self.world.nodes.iter().flat_map(orphaned_files_on).collect();
             if orphans.is_empty() || self.now() >= end {
                 return Ok(orphans);
             }
             self.run_for(POLL_INTERVAL_NS)?;
         }
     }
+}
+
+/// Whether some node or replica is permanently lost.
+fn has_absent_member(world: &World, wipes: &Wipes) -> bool {
+    world.nodes.iter().any(|node| node.is_condemned)
+        || world
+            .shards
+            .iter()
+            .filter_map(|descriptor| world.newest_descriptor(descriptor.shard))
+            .any(|descriptor| wipes.has_lost_member(descriptor))
 }
 
 /// Returns the files on a running node that nothing refers to.

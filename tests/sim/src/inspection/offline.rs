@@ -4,7 +4,7 @@
 //! must be intact afterwards.
 
 use crate::checker::Violation;
-use crate::cluster::Cluster;
+use crate::world::World;
 use crate::world::disk::Disk;
 use crate::world::machine::Machine;
 use bytes::Bytes;
@@ -20,19 +20,16 @@ use std::collections::BTreeMap;
 /// The percentage of starts that are preceded by the checks, unless the disk is known to be corrupt.
 const INSPECTED_PERCENT: u64 = 20;
 
-impl Cluster {
-    pub(crate) fn inspect_offline(&mut self, node: usize) {
-        let disk = &mut self.nodes[node].disk;
-        let is_corrupted = disk.is_corrupted() || disk.has_lost_files;
-        if self.plan.machine != Machine::RealStore || !is_corrupted && !self.random.percent(INSPECTED_PERCENT)
-        {
-            return;
-        }
-        let inspected = inspect(disk, is_corrupted, self.random.fork());
-        self.stores.forget_pools();
-        if let Err(detail) = inspected {
-            self.record_violation(Violation::new("offline check", format!("node {}: {detail}", node + 1)));
-        }
+pub(crate) fn inspect_offline(world: &mut World, node: usize) {
+    let disk = &mut world.nodes[node].disk;
+    let is_corrupted = disk.is_corrupted() || disk.has_lost_files;
+    if world.plan.machine != Machine::RealStore || !is_corrupted && !world.random.percent(INSPECTED_PERCENT) {
+        return;
+    }
+    let inspected = inspect(disk, is_corrupted, world.random.fork());
+    world.stores.forget_pools();
+    if let Err(detail) = inspected {
+        world.record_violation(Violation::new("offline check", format!("node {}: {detail}", node + 1)));
     }
 }
 

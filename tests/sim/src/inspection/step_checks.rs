@@ -8,14 +8,26 @@
 //! replicas that took a turn are checked, because nothing else changes a replica, and all of them are checked
 //! periodically.
 
-use crate::checker::moves::CoreReplicas;
-use crate::checker::votes::Ballot;
+use crate::checker::ages::AgeChecker;
+use crate::checker::moves::{CoreReplicas, MoveChecker};
+use crate::checker::protocol::ProtocolChecker;
+use crate::checker::raft_safety::RaftSafetyChecker;
+use crate::checker::ranges::RangeChecker;
+use crate::checker::recovery::CrashRecoveryChecker;
+use crate::checker::votes::{Ballot, VoteChecker};
 use crate::checker::{Violation, recovery};
-use crate::cluster::{Cluster, Event, index};
+use crate::cluster::Cluster;
+use crate::fault::ambush::maybe_crash_after_snapshot_install;
+use crate::fault::spoil::{
+    check_corruption_is_explained, check_log_losses_are_explained, maybe_retire_unrepairable_node,
+};
+use crate::fault::wipe::Wipes;
+use crate::inspection::support::check_supporters_are_bound;
+use crate::operator::merges::Merges;
 use crate::plan::{FaultKind, MetaShardMode};
-use crate::record::coverage::Role;
 use crate::world::node::{Node, Process};
-use floe_raft::{Index, Mark, Raft};
+use crate::world::{World, index};
+use floe_raft::{Mark, Raft};
 use floe_shard::{MultiRaft, ShardId};
 
 /// With up to this many shards, every replica of a core is checked after each of its steps. No seed draws more.
@@ -39,110 +51,50 @@ fn check_one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violati
     }
 }
 
-impl Cluster {
-    /// Runs the checkers on a core that has taken a step. `has_received_support` matters because support can extend
-    /// the leases of replicas that took no turn.
-    pub(crate) fn check_core(&mut self, node: usize, core: u16, has_received_support: bool) {
-        if self.disaster.is_recovery_started {
-            return;
-        }
-        let elections = self.safety.elections;
-        // A replica that waits for its turn may have committed entries, which that turn applies and drops.
-        let has_work = self.nodes[node]
-            .process
-            .as_ref()
-            .is_some_and(|process| process.cores[usize::from(core)].worker.has_work());
-        let checks_all = self.shards.len() <= ALWAYS_CHECKED_SHARDS_MAX
-            && (has_received_support || has_work || !self.plan.splits)
-            || self.steps.is_multiple_of(STEPS_PER_FULL_CHECK);
+/// The checkers that inspect the replicas after each step.
+#[derive(Default)]
+pub struct ReplicaCheckers {
+    /// The checker of Raft's safety properties, which also holds each shard's committed history.
+    pub safety: RaftSafetyChecker,
+    votes: VoteChecker,
+    ages: AgeChecker,
+    protocol: ProtocolChecker,
+    pub(crate) recovery: CrashRecoveryChecker,
+    pub(crate) ranges: RangeChecker,
+    pub(crate) moves: MoveChecker,
+}
 
-        if let Err(violation) = self
-            .observe_merges(node, core)
-            .and_then(|()| self.observe_registry(node))
-            .and_then(|()| self.observe_upgrade(node))
-            .and_then(|()| self.check_log_losses_are_explained(node, core))
-            .and_then(|()| self.check_replicas(node, core, checks_all))
-            .and_then(|()| self.protocol.check_if_complete())
-        {
-            self.record_violation(violation);
-        }
-        if self.plan.splits
-            && let Err(violation) = self.observe_splits(node)
-        {
-            self.record_violation(violation);
-        }
-
-        // Trigger the faults that wait for a particular event.
-        if self.safety.elections > elections {
-            self.maybe_request_competing_change(node);
-            self.maybe_fail_new_leader(node);
-        }
-        self.maybe_fail_leader_after_first_commit(node);
-        let installs = self.nodes[node].process.as_ref().map_or(0, Process::installs)
-            + self.nodes[node].disk.machine_files.removed()
-            + self.nodes[node].disk.store_files.removed_dirs();
-        if installs > std::mem::replace(&mut self.nodes[node].installs_seen, installs) {
-            self.maybe_crash_after_snapshot_install(node);
-        }
-        if self.fault_awaiting_candidate.is_some() && self.roles(node).contains(&Role::Candidate) {
-            self.queue.after(0, Event::InjectAtCandidate(node));
-        }
-    }
-
-    /// Finds a leader on this node that has not yet committed an entry of its own term. Returns the node, the shard
-    /// and its commit index.
-    pub(crate) fn find_new_leader(&self, node: usize) -> Option<(usize, ShardId, Index)> {
-        let here = self.multis().filter(|(host, _)| index(host.id) == node);
-        let rafts =
-            here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?))));
-        let is_new = |raft: &Raft| raft.is_leader() && raft.term_at(raft.commit()) != Some(raft.term());
-        rafts.filter(|(_, raft)| is_new(raft)).map(|(shard, raft)| (node, shard, raft.commit())).next()
-    }
-
-    /// Strikes a spared new leader once its commit index advances. The first entries that it commits may be from an
-    /// older term, while its own entries are not replicated anywhere yet.
-    fn maybe_fail_leader_after_first_commit(&mut self, node: usize) {
-        let Some((_, shard, before)) = self.watched_new_leader.filter(|(host, ..)| *host == node) else {
-            return;
-        };
-        let commits = |(host, multi): (&Node, &MultiRaft)| {
-            index(host.id) == node && multi.raft(shard).is_some_and(|raft| raft.commit() > before)
-        };
-        if self.multis().any(commits) {
-            self.watched_new_leader = None;
-            self.queue.after(0, Event::FailNewLeader(node));
-        }
-    }
-
+impl ReplicaCheckers {
     /// Runs the checkers on every replica.
     ///
     /// # Errors
     /// Returns the first violation that is found.
-    pub fn check_all_replicas(&mut self) -> Result<(), Violation> {
-        for node in 0..self.nodes.len() {
-            let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len());
+    pub(crate) fn check_all_replicas(
+        &mut self,
+        world: &mut World,
+        wipes: &Wipes,
+        merges: &Merges,
+    ) -> Result<(), Violation> {
+        for node in 0..world.nodes.len() {
+            let cores = world.nodes[node].process.as_ref().map_or(0, |process| process.cores.len());
             for core in 0..cores as u16 {
-                self.check_replicas(node, core, true)?;
+                self.check_replicas(world, wipes, merges, node, core, true)?;
             }
         }
         Ok(())
     }
 
-    /// A lost replica must never be recreated. An older copy of the directory does bring it back, but peers reject
-    /// that.
-    fn check_not_recreated(&self, node: usize, shard: ShardId, raft: &Raft) -> Result<(), Violation> {
-        let Node { id, papers, .. } = &self.nodes[node];
-        if self.is_lost(shard, raft.id()) && !papers.is_copy {
-            let detail =
-                format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
-            return Err(Violation::new("lost replica recreated", detail));
-        }
-        Ok(())
-    }
-
-    fn check_replicas(&mut self, node: usize, core: u16, checks_all: bool) -> Result<(), Violation> {
-        self.maybe_retire_unrepairable_node(node);
-        let Node { id, incarnation, ref process, .. } = self.nodes[node];
+    fn check_replicas(
+        &mut self,
+        world: &mut World,
+        wipes: &Wipes,
+        merges: &Merges,
+        node: usize,
+        core: u16,
+        checks_all: bool,
+    ) -> Result<(), Violation> {
+        maybe_retire_unrepairable_node(world, node);
+        let Node { id, incarnation, ref process, .. } = world.nodes[node];
         let Some(process) = process else { return Ok(()) };
         let worker = &process.cores[usize::from(core)].worker;
         let Some(multi) = worker.multi() else { return Ok(()) };
@@ -150,7 +102,7 @@ impl Cluster {
         let shards: Vec<ShardId> =
             if checks_all { multi.shards().collect() } else { worker.turned().to_vec() };
         for &shard in &shards {
-            self.check_corruption_is_explained(node, multi, shard)?;
+            check_corruption_is_explained(world, node, multi, shard)?;
             let (Some(raft), Some((applied, hash))) = (multi.raft(shard), state_of(multi, shard)) else {
                 continue;
             };
@@ -159,9 +111,9 @@ impl Cluster {
             {
                 continue;
             }
-            self.check_not_recreated(node, shard, raft)?;
+            check_not_recreated(world, wipes, node, shard, raft)?;
 
-            if self.plan.load.has_transactions && shard != ShardId(0) && hash.is_some() {
+            if world.plan.load.has_transactions && shard != ShardId(0) && hash.is_some() {
                 self.protocol.observe(shard, multi);
             }
             self.safety.observe_raft(id, shard, raft, (applied, hash))?;
@@ -174,7 +126,7 @@ impl Cluster {
             let replica = raft.id();
             let leader_membership = raft.is_leader().then(|| raft.membership());
             self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leader_membership })?;
-            if !self.may_have_lost_wal_data(node) {
+            if !may_have_lost_wal_data(world, node) {
                 let view = recovery::DurableView {
                     replica,
                     incarnation,
@@ -195,49 +147,48 @@ impl Cluster {
                 self.ranges.observe(descriptor)?;
             }
             if shard == ShardId::META
-                || self.plan.meta == MetaShardMode::Elastic && !self.merges.absorbed.contains(&shard)
+                || world.plan.meta == MetaShardMode::Elastic && !merges.is_absorbed(shard)
             {
-                self.elastic.moves.observe(descriptor, raft, applied.index)?;
+                self.moves.observe(descriptor, raft, applied.index)?;
             }
         }
 
         let seen = || CoreReplicas {
             incarnation,
-            splits: self.rare_events.splits,
+            splits: world.rare_events.splits,
             replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
         };
-        if self.plan.meta == MetaShardMode::Elastic
-            && !self.damaged.contains(&node)
-            && self.elastic.moves.has_changed((id, core), seen())
+        if world.plan.meta == MetaShardMode::Elastic
+            && !world.damaged.contains(&node)
+            && self.moves.has_changed((id, core), seen())
         {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
-            for shard in self.shard_ids().filter(is_own) {
-                self.elastic
-                    .moves
-                    .observe_replica((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
+            for shard in world.shard_ids().filter(is_own) {
+                self.moves.observe_replica((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }
 
         check_no_message_was_rejected(id, core, multi)?;
         let has_new_leader = self.safety.elections > elections;
-        self.check_leases(node, multi, &shards, has_new_leader)
+        self.check_leases(world, node, multi, &shards, has_new_leader)
     }
 
     fn check_leases(
         &self,
+        world: &World,
         node: usize,
         multi: &MultiRaft,
         shards: &[ShardId],
         has_new_leader: bool,
     ) -> Result<(), Violation> {
         for &shard in shards {
-            self.check_supporters_are_bound(node, multi, shard)?;
-            self.check_lease_is_exclusive(node, multi, shard)?;
+            check_supporters_are_bound(world, self, node, multi, shard)?;
+            self.check_lease_is_exclusive(world, node, multi, shard)?;
             // A new leader may be elected while another node still serves reads, even from a view that a destroyed
             // replica has published.
             if has_new_leader {
-                for (host, other) in self.multis() {
-                    self.check_lease_is_exclusive(index(host.id), other, shard)?;
+                for (host, other) in world.multis() {
+                    self.check_lease_is_exclusive(world, index(host.id), other, shard)?;
                 }
             }
         }
@@ -248,52 +199,142 @@ impl Cluster {
     /// was committed in earlier terms.
     fn check_lease_is_exclusive(
         &self,
+        world: &World,
         node: usize,
         multi: &MultiRaft,
         shard: ShardId,
     ) -> Result<(), Violation> {
-        let Some(term) = self.leased_term(node, multi, shard) else { return Ok(()) };
+        let Some(term) = world.leased_term(node, multi, shard) else { return Ok(()) };
         let (latest, committed) = self.safety.leadership(shard, term);
         let lacks_entries = multi.state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
         if term < latest || lacks_entries {
             let detail = format!(
                 "{} reads {shard} under a lease of term {term}, though {latest} has a leader; \
                  it must have applied {committed}, and lacks it: {lacks_entries}",
-                self.nodes[node].id,
+                world.nodes[node].id,
             );
             return Err(Violation::new("lease", detail));
         }
         Ok(())
     }
 
-    /// Whether a node may start without some of what was durable in its WAL. Lost files do not justify that, because
-    /// the node must notice them.
-    fn may_have_lost_wal_data(&self, node: usize) -> bool {
-        let corrupts = |(kind, _): &(FaultKind, u64)| kind.destroys_data() && *kind != FaultKind::LostFiles;
-        self.damaged.contains(&node)
-            && (!self.nodes[node].disk.has_lost_files || self.plan.faults.iter().any(corrupts))
-    }
-
     /// Called when all cores of a node have started. Checks that every replica that was durable there is back,
     /// unless it was removed.
-    pub(crate) fn check_started(&mut self, node: usize) {
-        let Node { id, incarnation, .. } = self.nodes[node];
-        if self.may_have_lost_wal_data(node) || self.disaster.is_recovery_started {
+    pub(crate) fn check_started(&mut self, world: &mut World, merges: &Merges, node: usize) {
+        let Node { id, incarnation, .. } = world.nodes[node];
+        if may_have_lost_wal_data(world, node) || world.disaster_phase.is_recovery_started {
             return self.recovery.forget(id);
         }
         let is_here =
-            |shard: ShardId| self.multis().any(|(host, multi)| host.id == id && multi.raft(shard).is_some());
+            |shard: ShardId| world.multis().any(|(host, multi)| host.id == id && multi.raft(shard).is_some());
         let was_removed =
             |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
         let is_lost = |&(shard, replica): &_| {
-            !is_here(shard) && !was_removed(shard, replica) && !self.merges.absorbed.contains(&shard)
+            !is_here(shard) && !was_removed(shard, replica) && !merges.is_absorbed(shard)
         };
         let lost = self.recovery.missing(id, incarnation).find(is_lost);
         if let Some((shard, replica)) = lost {
             let detail = format!("{replica} of {shard} is not on {id} any more");
-            self.record_violation(Violation::new("durable state", detail));
+            world.record_violation(Violation::new("durable state", detail));
         }
     }
+}
+
+impl Cluster {
+    /// Runs the checkers on a core that has taken a step. `has_received_support` matters because support can extend
+    /// the leases of replicas that took no turn.
+    pub(crate) fn check_core(&mut self, node: usize, core: u16, has_received_support: bool) {
+        if self.world.disaster_phase.is_recovery_started {
+            return;
+        }
+        let elections = self.checkers.safety.elections;
+        // A replica that waits for its turn may have committed entries, which that turn applies and drops.
+        let has_work = self.world.nodes[node]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.cores[usize::from(core)].worker.has_work());
+        let checks_all = self.world.shards.len() <= ALWAYS_CHECKED_SHARDS_MAX
+            && (has_received_support || has_work || !self.world.plan.splits)
+            || self.world.steps.is_multiple_of(STEPS_PER_FULL_CHECK);
+
+        if let Err(violation) = self
+            .merges
+            .observe_merges(&mut self.world, &mut self.checkers, &self.workload, node, core)
+            .and_then(|()| {
+                self.elastic.observe_registry(&mut self.world, &mut self.checkers, &mut self.workload, node)
+            })
+            .and_then(|()| self.upgrade.observe_upgrade(&self.world, node))
+            .and_then(|()| check_log_losses_are_explained(&self.world, node, core))
+            .and_then(|()| {
+                self.checkers.check_replicas(
+                    &mut self.world,
+                    &self.wipes,
+                    &self.merges,
+                    node,
+                    core,
+                    checks_all,
+                )
+            })
+            .and_then(|()| self.checkers.protocol.check_if_complete())
+        {
+            self.world.record_violation(violation);
+        }
+        if self.world.plan.splits
+            && let Err(violation) = self.splits.observe_splits(
+                &mut self.world,
+                &mut self.checkers,
+                &mut self.workload,
+                &mut self.wipes,
+                node,
+            )
+        {
+            self.world.record_violation(violation);
+        }
+
+        // Trigger the faults that wait for a particular event.
+        if self.checkers.safety.elections > elections {
+            self.injector.maybe_request_competing_change(
+                &mut self.world,
+                &self.checkers,
+                &mut self.workload,
+                node,
+            );
+            self.injector.maybe_fail_new_leader(&mut self.world, node);
+        }
+        self.injector.maybe_fail_leader_after_first_commit(&mut self.world, node);
+        let installs = self.world.nodes[node].process.as_ref().map_or(0, Process::installs)
+            + self.world.nodes[node].disk.machine_files.removed()
+            + self.world.nodes[node].disk.store_files.removed_dirs();
+        if installs > std::mem::replace(&mut self.world.nodes[node].installs_seen, installs) {
+            maybe_crash_after_snapshot_install(&mut self.world, node);
+        }
+        self.injector.maybe_strike_candidate(&mut self.world, node);
+    }
+}
+
+/// A lost replica must never be recreated. An older copy of the directory does bring it back, but peers reject
+/// that.
+fn check_not_recreated(
+    world: &World,
+    wipes: &Wipes,
+    node: usize,
+    shard: ShardId,
+    raft: &Raft,
+) -> Result<(), Violation> {
+    let Node { id, papers, .. } = &world.nodes[node];
+    if wipes.is_lost(shard, raft.id()) && !papers.is_copy {
+        let detail = format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
+        return Err(Violation::new("lost replica recreated", detail));
+    }
+    Ok(())
+}
+
+/// Whether a node may start without some of what was durable in its WAL. Lost files do not justify that, because
+/// the node must notice them.
+fn may_have_lost_wal_data(world: &World, node: usize) -> bool {
+    let corrupts = |(kind, _): &(FaultKind, u64)| kind.destroys_data() && *kind != FaultKind::LostFiles;
+    world.damaged.contains(&node)
+        && (!world.nodes[node].disk.has_lost_files || world.plan.faults.iter().any(corrupts))
 }
 
 /// Returns a replica's applied mark, and its state hash unless the state is lost.

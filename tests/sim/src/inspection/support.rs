@@ -6,12 +6,14 @@
 //! without support.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, index};
+use crate::cluster::Cluster;
+use crate::fault::wipe::Wipes;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::run::LIVENESS_TIMEOUTS;
 use crate::world::clock::{MS, SEC};
-use floe_core::features::{Feature, ProtocolVersion};
-use floe_raft::{Nanos, Raft, Term};
-use floe_shard::{CoreAddr, MultiRaft, ShardId};
+use crate::world::{World, index};
+use floe_raft::{Nanos, Raft};
+use floe_shard::{MultiRaft, ShardId};
 
 /// A cluster is quiet when no replica has taken a turn for this many heartbeat intervals.
 const QUIET_INTERVALS: Nanos = 10;
@@ -44,103 +46,24 @@ impl OlderNodes {
 }
 
 impl Cluster {
-    fn is_older(&self, node: usize) -> bool {
-        match self.plan.older {
-            OlderNodes::None => false,
-            OlderNodes::First => node == 0,
-            OlderNodes::UntilRestart => self.nodes[node].incarnation <= 1,
-            OlderNodes::All => true,
-        }
-    }
-
-    pub(crate) fn has_older_nodes(&self) -> bool {
-        (0..self.nodes.len()).any(|node| self.is_older(node))
-    }
-
-    /// The protocol version of a connection.
-    pub(crate) fn version_between(&self, one: CoreAddr, other: CoreAddr) -> u16 {
-        let is_older = [one, other].iter().any(|end| self.is_older(index(end.node)));
-        if is_older { Feature::StoreLiveness.since().0 - 1 } else { ProtocolVersion::NEWEST.0 }
-    }
-
-    /// Returns the term of a lease under which this node may read the shard now, according to its own clock. Both
-    /// the core's lease and the one that it has published count, and the lower term is returned.
-    pub(crate) fn leased_term(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Option<Term> {
-        let local = self.nodes[node].clock.local(self.queue.now());
-        let on_core =
-            multi.readable(shard).and_then(|readable| readable.lease).filter(|lease| local < lease.until);
-        let published = self.nodes[node].process.as_ref()?.cells.leased_term(shard, local);
-        on_core.map(|lease| lease.term).into_iter().chain(published).min()
-    }
-
-    /// Checks that every voter on whose support the newest leader counts is actually bound by its promise.
-    pub(crate) fn check_supporters_are_bound(
-        &self,
-        node: usize,
-        multi: &MultiRaft,
-        shard: ShardId,
-    ) -> Result<(), Violation> {
-        let is_newest = |raft: &&Raft| self.safety.leadership(shard, raft.term()).0 == raft.term();
-        if multi.lease_supports(shard).is_none() {
-            return Ok(());
-        }
-        let Some(raft) = multi.raft(shard).filter(is_newest) else { return Ok(()) };
-        let local = self.nodes[node].clock.local(self.queue.now());
-        let counted = raft
-            .confirmed_followers()
-            .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
-        for (id, _) in counted {
-            // An older copy of a directory may have forgotten its promise, but its peers reject it.
-            let intact = self.multis().filter(|(host, _)| !self.damaged.contains(&index(host.id)));
-            let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
-            if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
-                let detail = format!(
-                    "{} counts on {id} in term {} of {shard}, but no promise binds it",
-                    raft.id(),
-                    raft.term()
-                );
-                return Err(Violation::new("support", detail));
-            }
-        }
-        Ok(())
-    }
-
     /// Checks that every shard gets a leader with a lease, without any client. This is skipped if there are older
     /// nodes, because an idle group with a member on one has no lease.
     ///
     /// # Errors
     /// Returns a violation that describes a shard without a lease.
     pub fn require_idle_leases(&mut self) -> Result<(), Violation> {
-        if self.has_older_nodes() {
+        if self.world.has_older_nodes() {
             return Ok(());
         }
-        let within = 2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
-        let mut without_lease = Vec::from_iter(self.shards.iter().map(|shard| shard.shard));
+        let within = 2 * LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
+        let mut without_lease = Vec::from_iter(self.world.shards.iter().map(|shard| shard.shard));
         self.run_until(within, |cluster| {
-            without_lease.retain(|&shard| cluster.lease_holder(shard).is_none());
+            without_lease.retain(|&shard| cluster.world.lease_holder(shard).is_none());
             without_lease.is_empty()
         })?;
         let Some(&shard) = without_lease.first() else { return Ok(()) };
-        let detail = format!("{shard} got no lease in {} ms:\n{}", within / MS, self.describe(shard));
+        let detail = format!("{shard} got no lease in {} ms:\n{}", within / MS, self.world.describe(shard));
         Err(Violation::new("idle lease", detail))
-    }
-
-    /// The node that may read a shard under a lease.
-    pub(crate) fn lease_holder(&self, shard: ShardId) -> Option<usize> {
-        let mut multis = self.multis().map(|(host, multi)| (index(host.id), multi));
-        multis.find(|(node, multi)| self.leased_term(*node, multi, shard).is_some()).map(|(node, _)| node)
-    }
-
-    /// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
-    pub(crate) fn healthy_shards(&self) -> Vec<ShardId> {
-        let is_healthy = |shard: &ShardId| {
-            let descriptor = self.descriptor(*shard);
-            let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
-            let is_gone = |node: usize| self.nodes[node].is_condemned || self.damaged.contains(&node);
-            !self.has_lost_member(&descriptor)
-                && !nodes.any(|(id, node)| is_gone(node) || self.is_rejected(id))
-        };
-        self.shards.iter().map(|descriptor| descriptor.shard).filter(is_healthy).collect()
     }
 
     /// Checks that, without any client, every healthy shard gets a leader with a lease and caught-up followers, and
@@ -150,20 +73,20 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes a shard that did not become quiet.
     pub fn require_quiet(&mut self) -> Result<(), Violation> {
-        if self.has_older_nodes() {
+        if self.world.has_older_nodes() {
             return Ok(());
         }
-        let shards = self.healthy_shards();
-        let quiet_ns = QUIET_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns;
-        let within = ACTIVITY_NS_MAX + LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let shards = healthy_shards(&self.world, &self.wipes);
+        let quiet_ns = QUIET_INTERVALS * self.world.plan.shard.raft.heartbeat_interval_ns;
+        let within = ACTIVITY_NS_MAX + LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
         // The time of the last sign of activity, and the shard that caused it.
         let mut active_at = self.now();
         let mut last_activity = None;
         let is_quiet = self.run_until(within, |cluster| {
             let is_due = cluster.now() >= active_at + quiet_ns;
-            let mut activity = cluster.find_active_shard(&shards).map(|shard| (shard, "takes turns"));
+            let mut activity = find_active_shard(&cluster.world, &shards).map(|shard| (shard, "takes turns"));
             if activity.is_none() && is_due {
-                let lagging = shards.iter().copied().find(|&shard| !cluster.is_caught_up(shard));
+                let lagging = shards.iter().copied().find(|&shard| !is_caught_up(&cluster.world, shard));
                 activity = lagging.map(|shard| (shard, "has not caught up"));
             }
             if activity.is_some() {
@@ -176,28 +99,69 @@ impl Cluster {
             return Ok(());
         }
         let Some((shard, what)) = last_activity else { return Ok(()) };
-        let detail = format!("{shard} {what} after {} ms:\n{}", within / MS, self.describe(shard));
+        let detail = format!("{shard} {what} after {} ms:\n{}", within / MS, self.world.describe(shard));
         Err(Violation::new("quiet", detail))
     }
+}
 
-    /// Returns one of these shards that had a member take a turn in its core's last step.
-    fn find_active_shard(&self, shards: &[ShardId]) -> Option<ShardId> {
-        self.nodes.iter().find_map(|node| {
-            let cores = node.process.iter().flat_map(|process| &process.cores);
-            let mut turned = cores.flat_map(|core| core.worker.turned()).copied();
-            turned.find(|&shard| {
-                shards.contains(&shard) && self.descriptor(shard).replica_on(node.id).is_some()
-            })
-        })
+/// Checks that every voter on whose support the newest leader counts is actually bound by its promise.
+pub(crate) fn check_supporters_are_bound(
+    world: &World,
+    checkers: &ReplicaCheckers,
+    node: usize,
+    multi: &MultiRaft,
+    shard: ShardId,
+) -> Result<(), Violation> {
+    let is_newest = |raft: &&Raft| checkers.safety.leadership(shard, raft.term()).0 == raft.term();
+    if multi.lease_supports(shard).is_none() {
+        return Ok(());
     }
+    let Some(raft) = multi.raft(shard).filter(is_newest) else { return Ok(()) };
+    let local = world.nodes[node].clock.local(world.queue.now());
+    let counted = raft
+        .confirmed_followers()
+        .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
+    for (id, _) in counted {
+        // An older copy of a directory may have forgotten its promise, but its peers reject it.
+        let intact = world.multis().filter(|(host, _)| !world.damaged.contains(&index(host.id)));
+        let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
+        if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
+            let detail = format!(
+                "{} counts on {id} in term {} of {shard}, but no promise binds it",
+                raft.id(),
+                raft.term()
+            );
+            return Err(Violation::new("support", detail));
+        }
+    }
+    Ok(())
+}
 
-    /// Whether the leader has a lease, and all members are confirmed and have applied its whole log.
-    fn is_caught_up(&self, shard: ShardId) -> bool {
-        let Some(raft) = self.lease_holder(shard).and_then(|node| self.raft_on(node, shard)) else {
-            return false;
-        };
-        let states = self.states(shard);
-        raft.unsettled_followers().next().is_none()
-            && states.iter().all(|(_, state)| state.0 == raft.last_mark())
-    }
+/// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
+pub(crate) fn healthy_shards(world: &World, wipes: &Wipes) -> Vec<ShardId> {
+    let is_healthy = |shard: &ShardId| {
+        let descriptor = world.descriptor(*shard);
+        let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
+        let is_gone = |node: usize| world.nodes[node].is_condemned || world.damaged.contains(&node);
+        !wipes.has_lost_member(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || world.is_rejected(id))
+    };
+    world.shards.iter().map(|descriptor| descriptor.shard).filter(is_healthy).collect()
+}
+
+/// Returns one of these shards that had a member take a turn in its core's last step.
+fn find_active_shard(world: &World, shards: &[ShardId]) -> Option<ShardId> {
+    world.nodes.iter().find_map(|node| {
+        let cores = node.process.iter().flat_map(|process| &process.cores);
+        let mut turned = cores.flat_map(|core| core.worker.turned()).copied();
+        turned.find(|&shard| shards.contains(&shard) && world.descriptor(shard).replica_on(node.id).is_some())
+    })
+}
+
+/// Whether the leader has a lease, and all members are confirmed and have applied its whole log.
+fn is_caught_up(world: &World, shard: ShardId) -> bool {
+    let Some(raft) = world.lease_holder(shard).and_then(|node| world.raft_on(node, shard)) else {
+        return false;
+    };
+    let states = world.states(shard);
+    raft.unsettled_followers().next().is_none() && states.iter().all(|(_, state)| state.0 == raft.last_mark())
 }

@@ -23,8 +23,16 @@ mod returns;
 mod rewinds;
 mod versions;
 
-use std::collections::BTreeMap;
-
+use crate::checker::Violation;
+use crate::cluster::Cluster;
+use crate::inspection::step_checks::ReplicaCheckers;
+use crate::operator::disaster::fork::count_forked_logs;
+use crate::operator::disaster::versions::operator_wall_clock;
+use crate::plan::FaultKind;
+use crate::workload::Traffic;
+use crate::world::clock::{MS, SEC};
+use crate::world::disk::Crash;
+use crate::world::World;
 use floe_core::placement::recovery::{
     Recoverer, RecoveryError, RecoveryOptions, RecoveryReply, RecoveryRequest, RecoveryStep, Survey,
     SurveyPage,
@@ -32,12 +40,7 @@ use floe_core::placement::recovery::{
 use floe_raft::Nanos;
 use floe_shard::ownership::Service;
 use floe_shard::{Descriptor, MultiRaft, ShardId};
-
-use crate::checker::Violation;
-use crate::cluster::{Cluster, Traffic};
-use crate::plan::FaultKind;
-use crate::world::clock::{MS, SEC};
-use crate::world::disk::Crash;
+use std::collections::BTreeMap;
 
 const TIMEOUT_NS: Nanos = 120 * SEC;
 /// Only a recovery raises a term by this much.
@@ -46,21 +49,12 @@ const FORCED_TERM: u64 = 1_000_000;
 /// The state of the disaster phase.
 #[derive(Default)]
 pub(crate) struct Disaster {
-    /// Whether the phase has begun. Its rows are interleaved with those of the plain clients, whose checks are
-    /// complete.
-    pub(crate) has_begun: bool,
-    /// Whether nodes have been lost and a recovery has started. The Raft checkers are off from then on.
-    pub(crate) is_recovery_started: bool,
     /// Whether some range had no surviving replica, and was recreated empty.
     pub(crate) has_recreated_empty_range: bool,
     /// The puts that were acknowledged.
-    pub(crate) acknowledged: Vec<AcknowledgedPut>,
+    acknowledged: Vec<AcknowledgedPut>,
     survivors: Vec<usize>,
-    /// The lost nodes, once they have been started again.
-    pub(crate) returned: Vec<usize>,
-    /// Nodes are lost and the recovery hasn't begun, so a watch could never catch up.
-    pub(crate) awaits_recovery: bool,
-    pub(crate) rollbacks: rewinds::Rollbacks,
+    rollbacks: rewinds::Rollbacks,
 }
 
 pub(crate) type Key = [u8; 2];
@@ -81,49 +75,124 @@ fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
     Some(state.view.get(key).ok()?.map_or(0, |row| row.version))
 }
 
+impl Disaster {
+    /// Returns the newest version of a row that a surviving member has in its state or in the committed part of its
+    /// log.
+    fn newest_surviving_version(&self, world: &World, checkers: &ReplicaCheckers, key: &Key) -> u64 {
+        if world.disaster_phase.is_recovery_started {
+            return newest_applied_version(world, key);
+        }
+        let mut newest = 0;
+        for (_, multi) in world.multis() {
+            for &Descriptor { shard, .. } in world.shards.iter() {
+                newest = newest.max(self.newest_on_member(checkers, multi, shard, key).unwrap_or(0));
+            }
+        }
+        newest
+    }
+
+    /// Like `newest_surviving_version`, for one replica. Returns `None` unless it is a member, and its range has the
+    /// key.
+    fn newest_on_member(
+        &self,
+        checkers: &ReplicaCheckers,
+        multi: &MultiRaft,
+        shard: ShardId,
+        key: &Key,
+    ) -> Option<u64> {
+        let raft = multi.raft(shard)?;
+        if checkers.safety.members(shard).is_some_and(|members| !members.contains(raft.id())) {
+            return None;
+        }
+        let applied = version_of(multi, shard, key)?;
+
+        // A put that is not applied yet has survived if it is in the durable and committed part of the log.
+        let is_committed = |index: &u64| {
+            checkers.safety.committed(shard, *index).map(|entry| entry.term) == raft.term_at(*index)
+        };
+        let last_committed = (raft.first_index()..=multi.durable_index(shard)?).rev().find(is_committed);
+        let through = last_committed.map_or(0, |index| checkers.safety.version(shard, index));
+        let logged = self
+            .acknowledged
+            .iter()
+            .filter(|put| put.key == *key && put.shard == shard && put.version <= through);
+        logged.map(|put| put.version).chain([applied]).max()
+    }
+
+    /// Describes what is still wrong after a recovery. Returns `None` once every key is in exactly one serving
+    /// shard, and each shard has as many replicas as the survivors allow.
+    fn find_unrecovered(&self, world: &World) -> Option<String> {
+        let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
+        for (multi, glance) in
+            world.multis().flat_map(|(_, multi)| multi.glances().map(move |glance| (multi, glance)))
+        {
+            let shard = glance.descriptor.shard;
+            if !glance.knows_leader || multi.service(shard) != Some(Service::Serving) {
+                return Some(format!("{shard} is {:?}:\n{}", multi.service(shard), world.describe(shard)));
+            }
+            shards.entry(shard).or_default().push(glance.descriptor);
+        }
+        if let Some((shard, _)) = shards.iter().find(|(shard, descriptors)| {
+            let voters = if **shard == ShardId::META { 3 } else { world.plan.voters };
+            descriptors.len() < self.survivors.len().min(voters)
+                || descriptors.iter().any(|descriptor| *descriptor != descriptors[0])
+        }) {
+            return Some(format!("{shard} isn't repaired:\n{}", world.describe(*shard)));
+        }
+        let mut ranges =
+            Vec::from_iter(shards.range(ShardId(1)..).map(|(_, descriptors)| &descriptors[0].range));
+        ranges.sort_by_key(|range| &range.start);
+        let is_chain =
+            ranges.iter().zip(ranges.iter().cycle().skip(1)).all(|(left, right)| left.end == right.start);
+        (!is_chain).then(|| format!("the ranges are {ranges:?}"))
+    }
+}
+
 impl Cluster {
     pub(crate) fn lose_and_recover(&mut self) -> Result<(), Violation> {
         loop {
             let lost = self.lose_nodes()?;
             self.recover_and_check(&lost)?;
-            if !self.plan.is_combined || self.disaster.survivors.len() < 2 {
+            if !self.world.plan.is_combined || self.disaster.survivors.len() < 2 {
                 return Ok(());
             }
             self.disaster.survivors.clear();
-            self.disaster.returned.clear();
+            self.world.disaster_phase.returned.clear();
         }
     }
 
     pub(crate) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
         self.mark_transactions_in_doubt()?;
         // A meta shard that has kept its majority may have admitted a new node since the loss.
-        for node in 0..self.nodes.len() {
-            if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
+        for node in 0..self.world.nodes.len() {
+            if !self.world.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
                 self.disaster.survivors.push(node);
             }
         }
 
         // Remember the newest version of each row that has survived. The recovery must not lose it.
-        let survived_versions =
-            BTreeMap::from_iter(keys().map(|key| (key, self.newest_surviving_version(&key))));
-        self.disaster.is_recovery_started = true;
-        self.disaster.awaits_recovery = false;
-        self.rare_events.forked_logs = self.count_forked_logs();
-        let commits = self.rare_events.commits;
+        let survived_versions = BTreeMap::from_iter(
+            keys()
+                .map(|key| (key, self.disaster.newest_surviving_version(&self.world, &self.checkers, &key))),
+        );
+        self.world.disaster_phase.is_recovery_started = true;
+        self.world.disaster_phase.awaits_recovery = false;
+        self.world.rare_events.forked_logs = count_forked_logs(&self.world);
+        let commits = self.world.rare_events.commits;
 
         self.exclude_from_range_deletes(keys());
-        self.traffic = Traffic::Load;
+        self.workload.traffic = Traffic::Load;
         self.start_transactions();
         self.recover(lost)?;
         self.run_for(SEC)?;
-        self.traffic = Traffic::None;
+        self.workload.traffic = Traffic::None;
         self.require_lost_nodes_stopped()?;
-        self.run_until_resolved(Self::find_unrecovered)?;
+        self.run_until_resolved(|cluster| cluster.disaster.find_unrecovered(&cluster.world))?;
         self.require_transactions_finished()?;
-        self.rare_events.commits_after_loss = self.rare_events.commits - commits;
+        self.world.rare_events.commits_after_loss = self.world.rare_events.commits - commits;
 
         for (key, survived) in survived_versions {
-            let leader_versions = self.multis().flat_map(|(_, multi)| {
+            let leader_versions = self.world.multis().flat_map(|(_, multi)| {
                 multi.glances().filter_map(|glance| {
                     glance.leads_in.and(version_of(multi, glance.descriptor.shard, &key))
                 })
@@ -152,28 +221,32 @@ impl Cluster {
     /// Runs load and faults for a while, and then loses all nodes but the chosen survivors. Often one survivor is
     /// partitioned away beforehand, so that it lags. Returns the lost nodes once the survivors are running.
     fn lose_nodes(&mut self) -> Result<Vec<usize>, Violation> {
-        self.plan.faults.retain(|(kind, _)| {
+        self.world.plan.faults.retain(|(kind, _)| {
             !matches!(kind, FaultKind::Join | FaultKind::PermanentLoss | FaultKind::Drain)
         });
-        self.disaster.has_begun = true;
-        self.traffic = Traffic::Load;
+        self.world.disaster_phase.has_begun = true;
+        self.workload.traffic = Traffic::Load;
         let live_nodes = |cluster: &Self| {
-            Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
+            Vec::from_iter(
+                (0..cluster.world.nodes.len()).filter(|&node| !cluster.world.nodes[node].is_condemned),
+            )
         };
         let mut lost = live_nodes(self);
-        let survivors_max = if self.plan.is_combined { lost.len() - 1 } else { lost.len() / 2 };
-        for _ in 0..self.random.between(1, survivors_max as u64) {
-            self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
+        let survivors_max = if self.world.plan.is_combined { lost.len() - 1 } else { lost.len() / 2 };
+        for _ in 0..self.world.random.between(1, survivors_max as u64) {
+            self.disaster
+                .survivors
+                .push(lost.swap_remove(self.world.random.below(lost.len() as u64) as usize));
         }
 
         self.exclude_from_range_deletes(keys());
         self.start_transactions();
         self.start_faults();
-        for step in 0..self.random.between(10, 80) {
-            if step == 5 && self.random.percent(50) {
-                self.isolate(self.disaster.survivors[0], 5 * SEC);
+        for step in 0..self.world.random.between(10, 80) {
+            if step == 5 && self.world.random.percent(50) {
+                self.world.isolate(self.disaster.survivors[0], 5 * SEC);
             } else if step % 10 == 3 {
-                let key = self.random.below(self.clients.keys().into()) as u32;
+                let key = self.world.random.below(self.workload.clients.keys().into()) as u32;
                 self.split_at(&[key]);
             } else if step % 10 == 7 {
                 self.maybe_restore();
@@ -181,16 +254,19 @@ impl Cluster {
             for key in keys().skip(step as usize % 3).step_by(3) {
                 self.put_disaster_row(key);
             }
-            let pause = self.random.below(100 * MS);
+            let pause = self.world.random.below(100 * MS);
             self.run_for(pause)?;
         }
 
         // Forking a log needs the checkers' list of shards, which is not maintained after a recovery.
-        if self.plan.voters == 5 && !self.disaster.is_recovery_started && self.random.percent(50) {
+        if self.world.plan.voters == 5
+            && !self.world.disaster_phase.is_recovery_started
+            && self.world.random.percent(50)
+        {
             self.maybe_fork_log()?;
-        } else if self.random.percent(20) {
+        } else if self.world.random.percent(20) {
             // The leader of an idle shard doesn't notice that its majority is gone.
-            self.traffic = Traffic::None;
+            self.workload.traffic = Traffic::None;
             self.heal();
             self.run_for(5 * SEC)?;
         }
@@ -198,86 +274,31 @@ impl Cluster {
         // A pending join may have added a node meanwhile.
         lost = live_nodes(self);
         lost.retain(|node| !self.disaster.survivors.contains(node));
-        self.disaster.awaits_recovery = true;
+        self.world.disaster_phase.awaits_recovery = true;
         for &node in &lost {
-            self.retire_node(node, "it is lost with others".into());
-            self.end_node(node, Crash::Power);
+            self.world.retire_node(node, "it is lost with others".into());
+            self.world.end_node(&mut self.checkers, node, Crash::Power);
         }
-        self.traffic = Traffic::None;
+        self.workload.traffic = Traffic::None;
         self.heal();
         self.run_for(4 * SEC)?;
         self.wait_until_started().map(|()| lost)
     }
 
-    /// Returns the newest version of a row that a surviving member has in its state or in the committed part of its
-    /// log.
-    fn newest_surviving_version(&self, key: &Key) -> u64 {
-        if self.disaster.is_recovery_started {
-            return self.newest_applied_version(key);
-        }
-        let mut newest = 0;
-        for (_, multi) in self.multis() {
-            for &Descriptor { shard, .. } in self.shards.iter() {
-                newest = newest.max(self.newest_on_member(multi, shard, key).unwrap_or(0));
-            }
-        }
-        newest
-    }
-
-    /// Like `newest_surviving_version`, for one replica. Returns `None` unless it is a member, and its range has the
-    /// key.
-    fn newest_on_member(&self, multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
-        let raft = multi.raft(shard)?;
-        if self.safety.members(shard).is_some_and(|members| !members.contains(raft.id())) {
-            return None;
-        }
-        let applied = version_of(multi, shard, key)?;
-
-        // A put that is not applied yet has survived if it is in the durable and committed part of the log.
-        let is_committed = |index: &u64| {
-            self.safety.committed(shard, *index).map(|entry| entry.term) == raft.term_at(*index)
-        };
-        let last_committed = (raft.first_index()..=multi.durable_index(shard)?).rev().find(is_committed);
-        let through = last_committed.map_or(0, |index| self.safety.version(shard, index));
-        let logged = self
-            .disaster
-            .acknowledged
-            .iter()
-            .filter(|put| put.key == *key && put.shard == shard && put.version <= through);
-        logged.map(|put| put.version).chain([applied]).max()
-    }
-
-    /// Returns the newest version of a row that a surviving member has applied. After the first recovery, the
-    /// checkers no longer know which entries are committed or who is a member, so this relies on the survivors' own
-    /// descriptors.
-    fn newest_applied_version(&self, key: &Key) -> u64 {
-        let is_removed = |shard, id| {
-            self.multis().any(|(_, multi)| {
-                multi.descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id))
-            })
-        };
-        let versions = self.multis().flat_map(|(_, multi)| {
-            let members = multi
-                .shards()
-                .filter(|&shard| multi.raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));
-            members.filter_map(|shard| version_of(multi, shard, key))
-        });
-        versions.max().unwrap_or(0)
-    }
-
     /// Acts as `floe recover`: surveys the survivors and follows the planner's steps until it is done.
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
-        let mut options =
-            RecoveryOptions::lost(self.nodes.iter().filter(|node| node.is_condemned).map(|node| node.id.0));
+        let mut options = RecoveryOptions::lost(
+            self.world.nodes.iter().filter(|node| node.is_condemned).map(|node| node.id.0),
+        );
         let end = self.now() + TIMEOUT_NS;
-        let mut recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
+        let mut recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
         let mut carries_out = None;
         let recovery_failed = |error: RecoveryError| Violation::new("recovery", error.to_string());
         // No replica may reach this term before a plan is executed.
-        let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
+        let terms = self.world.multis().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
-            let round = self.random.next_u64();
+            let round = self.world.random.next_u64();
             let Some(surveys) = self.send_to_survivors(&RecoveryRequest::Survey(SurveyPage {
                 survey_id: round,
                 plan_to_execute: carries_out.take(),
@@ -285,7 +306,7 @@ impl Cluster {
             }))?
             else {
                 // The run was interrupted. A new one starts with no memory of it.
-                recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
+                recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
                 continue;
             };
             self.check_surveys(&surveys, lost, forced_term)?;
@@ -294,11 +315,11 @@ impl Cluster {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
                 }
                 RecoveryStep::Store(plan) => {
-                    self.trace.note(self.queue.now(), &[30, plan.number], || {
+                    self.world.trace.note(self.world.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
                     self.disaster.rollbacks.on_plan(&plan);
-                    self.rare_events.recovery_orders += plan.orders.len() as u64;
+                    self.world.rare_events.recovery_orders += plan.orders.len() as u64;
                     self.send_to_survivors(&RecoveryRequest::Store(plan))?;
                 }
                 RecoveryStep::Execute(number) => {
@@ -314,7 +335,7 @@ impl Cluster {
                     // Some ranges have no surviving replica. Run again, and ask for them to be recreated empty.
                     self.disaster.has_recreated_empty_range = true;
                     options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
-                    recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
+                    recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
                 }
             }
         }
@@ -333,8 +354,8 @@ impl Cluster {
                 "a quorum was forced before its plan was executed",
             ));
         }
-        let ids = Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0));
-        let have_returned = !self.disaster.returned.is_empty();
+        let ids = Vec::from_iter(lost.iter().map(|&node| self.world.nodes[node].id.0));
+        let have_returned = !self.world.disaster_phase.returned.is_empty();
         match surveys.iter().find(|survey| survey.connected.iter().any(|node| ids.contains(node))) {
             Some(Survey { node, connected, .. }) if have_returned => {
                 return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));
@@ -355,8 +376,8 @@ impl Cluster {
         let mut surveys = Vec::new();
         for node in self.disaster.survivors.clone() {
             for tries in 0.. {
-                if self.random.below(300) == 0 {
-                    let victim = *self.random.pick(&self.disaster.survivors);
+                if self.world.random.below(300) == 0 {
+                    let victim = *self.world.random.pick(&self.disaster.survivors);
                     self.crash_node(victim, Crash::Power, 10 * MS);
                     return self.run_for(20 * MS).map(|()| None);
                 } else if tries > 1000 {
@@ -366,13 +387,14 @@ impl Cluster {
                     ));
                 }
                 self.run_for(15 * MS)?;
-                let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len() as u16);
-                let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
+                let cores =
+                    self.world.nodes[node].process.as_ref().map_or(0, |process| process.cores.len() as u16);
+                let Some(state) = self.world.nodes[node].cluster_state().cloned() else { continue };
                 // Save a pending plan, as a real node's background thread would.
-                if !self.nodes[node].save_cluster_notes()
+                if !self.world.nodes[node].save_cluster_notes()
                     && let Some(plan) = state.unsaved_plan()
                 {
-                    self.nodes[node].papers.recovery = Some(plan.clone());
+                    self.world.nodes[node].papers.recovery = Some(plan.clone());
                     state.on_plan_saved(plan, self.now());
                 }
                 match state
@@ -386,7 +408,7 @@ impl Cluster {
                 break;
             }
         }
-        let is_interrupted = self.random.percent(3);
+        let is_interrupted = self.world.random.percent(3);
         Ok(if is_interrupted { None } else { Some(surveys) })
     }
 
@@ -404,32 +426,22 @@ impl Cluster {
         }
         Ok(())
     }
+}
 
-    /// Describes what is still wrong after a recovery. Returns `None` once every key is in exactly one serving
-    /// shard, and each shard has as many replicas as the survivors allow.
-    fn find_unrecovered(&mut self) -> Option<String> {
-        let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
-        for (multi, glance) in
-            self.multis().flat_map(|(_, multi)| multi.glances().map(move |glance| (multi, glance)))
-        {
-            let shard = glance.descriptor.shard;
-            if !glance.knows_leader || multi.service(shard) != Some(Service::Serving) {
-                return Some(format!("{shard} is {:?}:\n{}", multi.service(shard), self.describe(shard)));
-            }
-            shards.entry(shard).or_default().push(glance.descriptor);
-        }
-        if let Some((shard, _)) = shards.iter().find(|(shard, descriptors)| {
-            let voters = if **shard == ShardId::META { 3 } else { self.plan.voters };
-            descriptors.len() < self.disaster.survivors.len().min(voters)
-                || descriptors.iter().any(|descriptor| *descriptor != descriptors[0])
-        }) {
-            return Some(format!("{shard} isn't repaired:\n{}", self.describe(*shard)));
-        }
-        let mut ranges =
-            Vec::from_iter(shards.range(ShardId(1)..).map(|(_, descriptors)| &descriptors[0].range));
-        ranges.sort_by_key(|range| &range.start);
-        let is_chain =
-            ranges.iter().zip(ranges.iter().cycle().skip(1)).all(|(left, right)| left.end == right.start);
-        (!is_chain).then(|| format!("the ranges are {ranges:?}"))
-    }
+/// Returns the newest version of a row that a surviving member has applied. After the first recovery, the
+/// checkers no longer know which entries are committed or who is a member, so this relies on the survivors' own
+/// descriptors.
+fn newest_applied_version(world: &World, key: &Key) -> u64 {
+    let is_removed = |shard, id| {
+        world
+            .multis()
+            .any(|(_, multi)| multi.descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id)))
+    };
+    let versions = world.multis().flat_map(|(_, multi)| {
+        let members = multi
+            .shards()
+            .filter(|&shard| multi.raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));
+        members.filter_map(|shard| version_of(multi, shard, key))
+    });
+    versions.max().unwrap_or(0)
 }

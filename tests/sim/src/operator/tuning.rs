@@ -4,54 +4,38 @@
 #[cfg(test)]
 mod tests;
 
-use crate::cluster::{Cluster, Event};
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
+use crate::world::event::Event;
 use floe_checker::random::Random;
-use floe_core::seam::Input;
 use floe_core::tuning::CoreTuning;
-use std::sync::Arc;
 
-impl Cluster {
-    /// Gives a running node the plan's settings, with a change.
-    pub fn tune(&mut self, node: usize, change: impl FnOnce(&mut CoreTuning)) {
-        let Some(process) = &self.nodes[node].process else { return };
-        let mut tuning = self.plan.tuning(self.plan.shard.clone());
-        tuning.shard.cores = process.cores.len() as u16;
-        change(&mut tuning);
-        let tuning = Arc::new(tuning);
-        for core in 0..tuning.shard.cores {
-            self.input(node, self.nodes[node].incarnation, core, Input::Tune(tuning.clone()));
-        }
-        self.rare_events.tunings += 1;
+pub(crate) fn start_tuning(world: &mut World) {
+    if world.plan.changes_settings_live {
+        world.queue.after(0, Event::Tune(world.plan.seed ^ 0x70E5));
     }
+}
 
-    pub(crate) fn start_tuning(&mut self) {
-        if self.plan.changes_settings_live {
-            self.queue.after(0, Event::Tune(self.plan.seed ^ 0x70E5));
+/// Tunes some nodes, and draws when that happens next.
+pub(crate) fn tune_at_random(world: &mut World, seed: u64) {
+    if !world.faults_enabled {
+        return;
+    }
+    let mut random = Random::new(seed);
+    for node in 0..world.nodes.len() {
+        if random.percent(50) {
+            world.tune(node, |tuning| draw(&mut random, tuning));
         }
     }
+    // Often the previous change is not durable yet, or the promises made under it are still binding.
+    let within = *random.pick(&[2 * MS, world.plan.election_timeout_ns(), SEC]);
+    world.queue.after(random.below(within), Event::Tune(random.next_u64()));
+}
 
-    /// Tunes some nodes, and draws when that happens next.
-    pub(crate) fn tune_at_random(&mut self, seed: u64) {
-        if !self.faults_enabled {
-            return;
-        }
-        let mut random = Random::new(seed);
-        for node in 0..self.nodes.len() {
-            if random.percent(50) {
-                self.tune(node, |tuning| draw(&mut random, tuning));
-            }
-        }
-        // Often the previous change is not durable yet, or the promises made under it are still binding.
-        let within = *random.pick(&[2 * MS, self.plan.election_timeout_ns(), SEC]);
-        self.queue.after(random.below(within), Event::Tune(random.next_u64()));
-    }
-
-    pub(crate) fn end_tuning(&mut self) {
-        if self.plan.changes_settings_live {
-            for node in 0..self.nodes.len() {
-                self.tune(node, |_| {});
-            }
+pub(crate) fn end_tuning(world: &mut World) {
+    if world.plan.changes_settings_live {
+        for node in 0..world.nodes.len() {
+            world.tune(node, |_| {});
         }
     }
 }

@@ -4,12 +4,11 @@
 //! All nodes run the current code, and differ only in the release that their hellos report. A real 0.4 node would
 //! never raise the version to 0.5, so a simulated one counts as upgraded as soon as it leads the meta shard.
 
+use crate::checker::Violation;
+use crate::plan::RunPlan;
+use crate::world::World;
 use floe_core::placement::{Change, ClusterVersion, MemberState};
 use floe_shard::ShardId;
-
-use crate::checker::Violation;
-use crate::cluster::Cluster;
-use crate::plan::RunPlan;
 
 /// The founder that is upgraded last.
 #[derive(Default)]
@@ -25,36 +24,24 @@ impl Upgrade {
         let has_laggard = plan.is_combined && plan.seed.is_multiple_of(2);
         Self { laggard: has_laggard.then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
     }
-}
 
-impl Cluster {
     /// The release that a node names in its hellos.
-    pub(crate) fn release_of(&self, node: usize) -> ClusterVersion {
-        if self.upgrade.laggard == Some(node) {
-            ClusterVersion::V0_4
-        } else {
-            self.plan.release_at(self.now())
-        }
-    }
-
-    pub(crate) fn maybe_request_finish_upgrade(&mut self) {
-        if self.plan.is_combined && self.faults_enabled && self.random.percent(30) {
-            self.request_change(Change::FinishUpgrade);
-        }
+    pub(crate) fn release_of(&self, world: &World, node: usize) -> ClusterVersion {
+        if self.laggard == Some(node) { ClusterVersion::V0_4 } else { world.plan.release_at(world.now()) }
     }
 
     /// Follows the upgrade after a step of `node`, and checks that node's copy of the registry.
-    pub(crate) fn observe_upgrade(&mut self, node: usize) -> Result<(), Violation> {
-        let Some(laggard) = self.upgrade.laggard else { return Ok(()) };
-        let id = self.nodes[laggard].id;
-        let leads_meta = self.multis().any(|(host, multi)| {
+    pub(crate) fn observe_upgrade(&mut self, world: &World, node: usize) -> Result<(), Violation> {
+        let Some(laggard) = self.laggard else { return Ok(()) };
+        let id = world.nodes[laggard].id;
+        let leads_meta = world.multis().any(|(host, multi)| {
             host.id == id && multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
         });
-        if leads_meta || self.nodes[laggard].incarnation >= self.upgrade.starts {
-            self.upgrade.laggard = None;
+        if leads_meta || world.nodes[laggard].incarnation >= self.starts {
+            self.laggard = None;
             return Ok(());
         }
-        let Some(registry) = self.nodes[node].cluster_state().and_then(|state| state.registry()) else {
+        let Some(registry) = world.nodes[node].cluster_state().and_then(|state| state.registry()) else {
             return Ok(());
         };
         let version = registry.cluster_version();
@@ -66,5 +53,11 @@ impl Cluster {
             return Err(Violation::new("cluster version", detail));
         }
         Ok(())
+    }
+}
+
+pub(crate) fn maybe_request_finish_upgrade(world: &mut World) {
+    if world.plan.is_combined && world.faults_enabled && world.random.percent(30) {
+        world.request_change(Change::FinishUpgrade);
     }
 }

@@ -1,46 +1,17 @@
 //! Delivers a client's call to a node, in the same ways as the engine's embedded client. A read that a published
 //! view can serve bypasses the core. Every other request goes into a core's inbox.
 
-use crate::cluster::{Cluster, Event};
+use crate::cluster::Cluster;
 use crate::workload::client::{Call, ClientId};
+use crate::world::World;
 use crate::world::clock::{MS, US};
+use crate::world::event::Event;
 use crate::world::node::Node;
-use floe_core::op::{Op, Reply};
-use floe_core::seam::Input;
+use floe_core::op::Op;
 use floe_core::views::read_cell::Open;
-use floe_shard::{Refusal, RequestId};
 use std::sync::Arc;
 
 impl Cluster {
-    /// Sends one attempt of a call to a node.
-    ///
-    /// The client serves a read from a published view if it can, and otherwise asks the core. Its thread may be
-    /// descheduled between loading the view and checking the clock, so a random pause separates these two steps.
-    pub(crate) fn send_copy(&mut self, client: ClientId, node: usize, call: Call) {
-        let Node { incarnation, clock, ref process, .. } = self.nodes[node];
-        if let (Some(_), Some(process)) = (call.request.view(), process)
-            && let Some(answer) = process.cells.read(&call.request, || clock.local(self.queue.now()))
-        {
-            return self.queue.after(0, Event::Answer(client, Some(answer)));
-        }
-        let view = match &call.request {
-            // A page of a view that another node holds must be read by that node.
-            Op::Read { shard, consistency, .. } if call.request.view().is_none() => {
-                process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
-            }
-            _ => None,
-        };
-        match view {
-            Some(view) => {
-                let pause = *self.random.pick(&[0, 0, 0, US, 10 * MS, 400 * MS]);
-                let pause = self.random.below(pause + 1);
-                let read = Event::ReadFromView(node, incarnation, client, Box::new((view, call)));
-                self.queue.after(pause, read);
-            }
-            None => self.send_to_core(client, node, call),
-        }
-    }
-
     /// Finishes a read from a view that was loaded earlier. Falls back to the core if the view cannot serve it by
     /// now.
     pub(crate) fn read_from_view(
@@ -50,11 +21,11 @@ impl Cluster {
         client: ClientId,
         (view, call): (Arc<Open>, Call),
     ) {
-        let now = self.queue.now();
-        if self.nodes[node].process_of(incarnation).is_none() {
+        let now = self.world.queue.now();
+        if self.world.nodes[node].process_of(incarnation).is_none() {
             return self.on_copy_response(client, None);
         }
-        let local = self.nodes[node].clock.local(now);
+        let local = self.world.nodes[node].clock.local(now);
         let answer = match &call.request {
             Op::Read { range_epoch, query, consistency, .. } => {
                 view.read(*range_epoch, query, *consistency, local)
@@ -63,30 +34,41 @@ impl Cluster {
         };
         match answer {
             Some(answer) => {
-                let process = self.nodes[node].process.as_ref().expect("it was there right above");
+                let process = self.world.nodes[node].process.as_ref().expect("it was there right above");
                 let answer = process.cells.views.hold_rest(local, None, answer);
-                self.rare_events.reads_here += 1;
+                self.world.rare_events.reads_here += 1;
                 self.on_copy_response(client, Some(answer));
             }
-            None => self.send_to_core(client, node, call),
+            None => self.world.send_to_core(client, node, call),
         }
     }
+}
 
-    /// Puts a client's request into the inbox of the core that owns the shard.
-    pub(crate) fn send_to_core(&mut self, client: ClientId, node: usize, call: Call) {
-        let Call { request, timeout_ns } = call;
-        let now = self.queue.now();
-        let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
-        let Some(process) = process else {
-            let refusal = Refusal::Unavailable { reason: "nobody is there".to_owned() };
-            return self.queue.after(MS, Event::Answer(client, Some(Reply::Refused(refusal))));
-        };
-        let core = request.shard().core(process.cores.len() as u16);
-        let state = &mut process.cores[usize::from(core)];
-        let id = RequestId(state.request_next);
-        state.request_next += 1;
-        state.clients.insert(id, (client, request.class()));
-        let deadline = clock.local(now) + timeout_ns;
-        self.input(node, incarnation, core, Input::Request { id, deadline, park_until: deadline, request });
+/// Sends one attempt of a call to a node.
+///
+/// The client serves a read from a published view if it can, and otherwise asks the core. Its thread may be
+/// descheduled between loading the view and checking the clock, so a random pause separates these two steps.
+pub(crate) fn send_copy(world: &mut World, client: ClientId, node: usize, call: Call) {
+    let Node { incarnation, clock, ref process, .. } = world.nodes[node];
+    if let (Some(_), Some(process)) = (call.request.view(), process)
+        && let Some(answer) = process.cells.read(&call.request, || clock.local(world.queue.now()))
+    {
+        return world.queue.after(0, Event::Answer(client, Some(answer)));
+    }
+    let view = match &call.request {
+        // A page of a view that another node holds must be read by that node.
+        Op::Read { shard, consistency, .. } if call.request.view().is_none() => {
+            process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
+        }
+        _ => None,
+    };
+    match view {
+        Some(view) => {
+            let pause = *world.random.pick(&[0, 0, 0, US, 10 * MS, 400 * MS]);
+            let pause = world.random.below(pause + 1);
+            let read = Event::ReadFromView(node, incarnation, client, Box::new((view, call)));
+            world.queue.after(pause, read);
+        }
+        None => world.send_to_core(client, node, call),
     }
 }

@@ -35,12 +35,16 @@ pub(crate) mod workload;
 pub(crate) use self::client_port::{Checkers, ClientPort, ClientState};
 use self::port::{Job, SimPort, TransactionHarness};
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Event, Traffic};
+use crate::cluster::Cluster;
 use crate::plan::RunPlan;
+use crate::workload::Traffic;
 use crate::workload::client::{Call, ClientId};
+use crate::workload::transactions::consumers::observe_gap_causes;
 use crate::world::clock::{MS, SEC};
+use crate::world::event::Event;
 use crate::world::machine::{Applied, Machine};
 use crate::world::node::Node;
+use crate::world::World;
 use bytes::Bytes;
 use floe_core::merge;
 use floe_core::op::Reply;
@@ -89,14 +93,85 @@ impl Transactions {
         self.numbers += 1;
         TRANSACTION_CLIENTS.start + self.numbers
     }
+
+    fn coordinator(&self, world: &World, node: usize) -> Option<Arc<Coordinator>> {
+        let (incarnation, coordinator, _) = self.coordinators.get(&node)?;
+        (world.nodes[node].process.is_some() && world.nodes[node].incarnation == *incarnation)
+            .then(|| coordinator.clone())
+    }
+
+    /// Returns a node's entry point for transactions, if it has one.
+    ///
+    /// Transactions can be enabled only while all nodes are up. The workloads cannot wait for an operator to drain a
+    /// missing node, so a node that would have to loses its service instead.
+    fn service(&mut self, world: &World, node: usize) -> Option<Arc<Service>> {
+        let registry = world.nodes[node].cluster_state().and_then(|state| state.registry());
+        let is_enabled =
+            registry.is_some_and(|registry| registry.cluster_version() == ClusterVersion::NEWEST);
+        if !is_enabled
+            && !world.nodes.iter().all(Node::is_started)
+            && let Some(service) = self.services.remove(&node)
+        {
+            service.coordinator().on_cluster_version(ClusterVersion::NEWEST);
+        }
+        self.services.get(&node).cloned()
+    }
+
+    fn run_task(&self, world: &mut World, node: usize, task: BackgroundTask, harness: &TransactionHarness) {
+        let Some(task) = world.nodes[node].run_checkpoint_task(task) else { return };
+        let Some(coordinator) = self.coordinator(world, node) else { return };
+        let port = self.coordinators[&node].2.clone();
+        match task {
+            BackgroundTask::Recover(recoveries) => {
+                world.rare_events.overdue_parts +=
+                    recoveries.iter().filter(|recovery| recovery.kind != RecoveryKind::Record).count() as u64;
+                // A task may be delayed for any length of time, so repeat some after splits and merges have had a
+                // chance.
+                if world.faults_enabled && world.random.percent(20) {
+                    let resolver = coordinator.resolver.clone();
+                    let late = recoveries.clone();
+                    harness.after(world.random.below(6 * SEC), move |_| resolver.recover(late));
+                }
+                match self.services.get(&node) {
+                    Some(service) => service.recover(recoveries),
+                    None => coordinator.resolver.recover(recoveries),
+                }
+            }
+            BackgroundTask::Expiry(task) => spawn(task.run(port)),
+            BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
+            BackgroundTask::Absorb(frozen) => {
+                // Also send a late duplicate, as a leader would that was partitioned for a long time.
+                let late = frozen.clone();
+                let late_port = port.clone();
+                harness.after(world.random.below(3 * SEC), move |_| spawn(merge::absorb(late_port, late)));
+                spawn(merge::absorb(port, frozen));
+            }
+            BackgroundTask::SaveCheckpoint(..)
+            | BackgroundTask::RemoveCheckpoint(_)
+            | BackgroundTask::SaveCheckpointUse => {
+                unreachable!("only nodes with the real store participate in backups")
+            }
+        }
+    }
+
+    /// Sends a put to a node, and ignores its outcome.
+    pub(crate) fn put_without_waiting(
+        &mut self,
+        world: &mut World,
+        node: usize,
+        shard: &Descriptor,
+        key: &[u8],
+    ) {
+        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited")
+            .expect("the command is within the size limits");
+        let number = self.next_number();
+        self.awaited.insert(number, Slot::new());
+        let request = floe_core::op::Op::Write { shard: shard.shard, command };
+        world.send_to_core(number, node, Call { request, timeout_ns: 100 * MS });
+    }
 }
 
 impl Cluster {
-    /// Whether consumers watch ranges and rows expire. Only combined runs continue these during the disaster phase.
-    fn runs_watches(&self) -> bool {
-        self.plan.has_watches() && (self.plan.is_combined || !self.disaster.has_begun)
-    }
-
     /// Runs code that may wake the transactions' futures, and then schedules the jobs that they have requested.
     fn with_harness(&mut self, run: impl FnOnce(&mut Self, &TransactionHarness)) {
         let Some(harness) = self.transactions.harness.clone() else { return };
@@ -106,15 +181,15 @@ impl Cluster {
         for (after, job) in shared.jobs.drain(..) {
             let number = self.transactions.next_number();
             self.transactions.jobs.insert(number, job);
-            self.queue.after(after, Event::Job(number));
+            self.world.queue.after(after, Event::Job(number));
         }
-        self.rare_events.expired_rows = shared.expired_rows;
+        self.world.rare_events.expired_rows = shared.expired_rows;
         let mut checkers = harness.checkers();
-        self.rare_events.commits = checkers.committed.moment() as u64;
-        self.rare_events.snapshots = checkers.snapshots;
-        self.rare_events.events = checkers.events;
+        self.world.rare_events.commits = checkers.committed.moment() as u64;
+        self.world.rare_events.snapshots = checkers.snapshots;
+        self.world.rare_events.events = checkers.events;
         if let Some(violation) = checkers.committed.violation.take() {
-            self.record_violation(violation);
+            self.world.record_violation(violation);
         }
     }
 
@@ -125,14 +200,15 @@ impl Cluster {
 
     pub(crate) fn start_coordinator(&mut self, node: usize, start: &StartReport) {
         self.with_harness(|cluster, harness| {
-            let incarnation = cluster.nodes[node].incarnation;
+            let incarnation = cluster.world.nodes[node].incarnation;
             let port = Arc::new(SimPort::of_coordinator(harness, cluster, node));
             let is_mixed = harness.checkers().is_mixed;
             // The service would reject many calls until an upgrade is finished, which the workloads do not expect.
-            let is_new = !is_mixed && !cluster.plan.is_combined && !cluster.has_older_nodes();
-            let has_service =
-                is_new && cluster.plan.machine == Machine::RealStore && cluster.plan.uses_shortcuts;
-            if has_service && let Some(state) = cluster.nodes[node].cluster_state() {
+            let is_new = !is_mixed && !cluster.world.plan.is_combined && !cluster.world.has_older_nodes();
+            let has_service = is_new
+                && cluster.world.plan.machine == Machine::RealStore
+                && cluster.world.plan.uses_shortcuts;
+            if has_service && let Some(state) = cluster.world.nodes[node].cluster_state() {
                 let service = Arc::new(Service::new(port.clone(), state.clone(), start, Arc::default()));
                 cluster
                     .transactions
@@ -147,104 +223,50 @@ impl Cluster {
             let upgraded = coordinator.clone();
             // In mixed runs, some nodes never learn of the newer cluster versions.
             let version = match node % 4 {
-                _ if !cluster.plan.uses_shortcuts => ClusterVersion::V0_4,
+                _ if !cluster.world.plan.uses_shortcuts => ClusterVersion::V0_4,
                 1 | 3 if is_mixed => ClusterVersion::V0_4,
                 2 if is_mixed => ClusterVersion::V0_5,
                 _ => ClusterVersion::NEWEST,
             };
-            harness.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
+            harness.after(if is_mixed { cluster.world.random.below(4 * SEC) } else { 0 }, move |_| {
                 upgraded.on_cluster_version(version)
             });
             cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
     }
 
-    fn coordinator(&self, node: usize) -> Option<Arc<Coordinator>> {
-        let (incarnation, coordinator, _) = self.transactions.coordinators.get(&node)?;
-        (self.nodes[node].process.is_some() && self.nodes[node].incarnation == *incarnation)
-            .then(|| coordinator.clone())
-    }
-
-    /// Returns a node's entry point for transactions, if it has one.
-    ///
-    /// Transactions can be enabled only while all nodes are up. The workloads cannot wait for an operator to drain a
-    /// missing node, so a node that would have to loses its service instead.
-    fn service(&mut self, node: usize) -> Option<Arc<Service>> {
-        let registry = self.nodes[node].cluster_state().and_then(|state| state.registry());
-        let is_enabled =
-            registry.is_some_and(|registry| registry.cluster_version() == ClusterVersion::NEWEST);
-        if !is_enabled
-            && !self.nodes.iter().all(Node::is_started)
-            && let Some(service) = self.transactions.services.remove(&node)
-        {
-            service.coordinator().on_cluster_version(ClusterVersion::NEWEST);
-        }
-        self.transactions.services.get(&node).cloned()
-    }
-
     /// Reports the commands that a core's step has applied to the checkers, and runs the core's background tasks.
     pub(crate) fn observe_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
-        let applied = self.nodes[node].disk.machine_files.take_applied();
+        let applied = self.world.nodes[node].disk.machine_files.take_applied();
         self.with_harness(|cluster, harness| {
-            for (version, state) in cluster.take_released(node) {
+            for (version, state) in cluster.disaster.take_released(&cluster.world, node) {
                 harness.on_released(cluster.now(), version, &state);
             }
             // Lost nodes that return have a divergent history, which no client sees.
-            let is_lost = cluster.disaster.returned.contains(&node);
+            let is_lost = cluster.world.disaster_phase.returned.contains(&node);
             for Applied { shard, version: index, puts, range, rows } in applied {
                 let is_first = !is_lost
-                    && cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
-                if is_first && cluster.runs_watches() && !cluster.disaster.rollbacks.is_rolling_back(shard) {
+                    && cluster
+                        .workload
+                        .clients
+                        .durability
+                        .reached
+                        .get_or_insert_default()
+                        .insert((shard, index));
+                if is_first && runs_watches(&cluster.world) && !cluster.disaster.is_rolling_back(shard) {
                     harness.on_written(cluster.now(), index, &range, &*rows);
                 }
                 for (writer, key) in puts {
                     harness.checkers().committed.on_applied(writer, key, index);
                 }
             }
-            if cluster.plan.has_watches() {
-                cluster.observe_gap_causes(node, &mut harness.checkers().gap_causes);
+            if cluster.world.plan.has_watches() {
+                observe_gap_causes(&cluster.world, node, &mut harness.checkers().gap_causes);
             }
             for task in tasks {
-                cluster.run_task(node, task, harness);
+                cluster.transactions.run_task(&mut cluster.world, node, task, harness);
             }
         });
-    }
-
-    fn run_task(&mut self, node: usize, task: BackgroundTask, harness: &TransactionHarness) {
-        let Some(task) = self.nodes[node].run_checkpoint_task(task) else { return };
-        let Some(coordinator) = self.coordinator(node) else { return };
-        let port = self.transactions.coordinators[&node].2.clone();
-        match task {
-            BackgroundTask::Recover(recoveries) => {
-                self.rare_events.overdue_parts +=
-                    recoveries.iter().filter(|recovery| recovery.kind != RecoveryKind::Record).count() as u64;
-                // A task may be delayed for any length of time, so repeat some after splits and merges have had a
-                // chance.
-                if self.faults_enabled && self.random.percent(20) {
-                    let resolver = coordinator.resolver.clone();
-                    let late = recoveries.clone();
-                    harness.after(self.random.below(6 * SEC), move |_| resolver.recover(late));
-                }
-                match self.transactions.services.get(&node) {
-                    Some(service) => service.recover(recoveries),
-                    None => coordinator.resolver.recover(recoveries),
-                }
-            }
-            BackgroundTask::Expiry(task) => spawn(task.run(port)),
-            BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
-            BackgroundTask::Absorb(frozen) => {
-                // Also send a late duplicate, as a leader would that was partitioned for a long time.
-                let late = frozen.clone();
-                let late_port = port.clone();
-                harness.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(late_port, late)));
-                spawn(merge::absorb(port, frozen));
-            }
-            BackgroundTask::SaveCheckpoint(..)
-            | BackgroundTask::RemoveCheckpoint(_)
-            | BackgroundTask::SaveCheckpointUse => {
-                unreachable!("only nodes with the real store participate in backups")
-            }
-        }
     }
 
     /// Waits for the operations that began before a loss of nodes, and tells the checker that their writes may be
@@ -262,16 +284,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends a put to a node, and ignores its outcome.
-    pub(crate) fn put_without_waiting(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
-        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited")
-            .expect("the command is within the size limits");
-        let number = self.transactions.next_number();
-        self.transactions.awaited.insert(number, Slot::new());
-        let request = floe_core::op::Op::Write { shard: shard.shard, command };
-        self.send_to_core(number, node, Call { request, timeout_ns: 100 * MS });
-    }
-
     /// Keeps the transactions' range deletes away from these keys from now on.
     pub(crate) fn exclude_from_range_deletes(
         &mut self,
@@ -286,7 +298,7 @@ impl Cluster {
 
     /// Sends a single attempt of a put for the disaster phase, and checks its version if it is acknowledged.
     pub(crate) fn put_disaster_row(&mut self, key: crate::operator::disaster::Key) {
-        let floor = self.highest_version(&key);
+        let floor = self.disaster.highest_version(&key);
         let put = move |port: Arc<SimPort>| async move {
             let Some((shard, epoch)) = port
                 .routing_table()
@@ -301,7 +313,9 @@ impl Cluster {
             if let Reply::Written { version } =
                 port.send(floe_core::op::Op::Write { shard, command }, port.now() + SEC).await
             {
-                port.harness.after(0, move |cluster| cluster.on_put_acknowledged(key, shard, version, floor));
+                port.harness.after(0, move |cluster| {
+                    cluster.disaster.on_put_acknowledged(&mut cluster.world, key, shard, version, floor)
+                });
             }
         };
         self.spawn_operation(put, |_| {});
@@ -338,21 +352,22 @@ impl Cluster {
             for client in 0..CLIENTS {
                 harness.after(client * MS, Self::next_operation);
             }
-            if cluster.runs_watches() {
+            if runs_watches(&cluster.world) {
                 for consumer in 0..consumers::CONSUMERS {
                     harness.after(MS, move |cluster| cluster.consume(consumer));
                 }
                 for key in expiry::keys() {
-                    harness.after(cluster.random.below(SEC), |cluster| cluster.rewrite_expiring_row(key));
+                    harness
+                        .after(cluster.world.random.below(SEC), |cluster| cluster.rewrite_expiring_row(key));
                 }
             }
         });
     }
 
     fn next_operation(&mut self) {
-        if self.traffic == Traffic::Load {
-            let longest = *self.random.pick(&[MS, 20 * MS, 100 * MS]);
-            let pause = self.random.below(longest);
+        if self.workload.traffic == Traffic::Load {
+            let longest = *self.world.random.pick(&[MS, 20 * MS, 100 * MS]);
+            let pause = self.world.random.below(longest);
             self.spawn_operation(
                 |port| workload::any(port),
                 move |harness| harness.after(pause, Self::next_operation),
@@ -386,7 +401,7 @@ impl Cluster {
         if self.transactions.harness.is_none() {
             return Ok(());
         }
-        if self.runs_watches() {
+        if runs_watches(&self.world) {
             self.require_expiry()?;
             self.require_no_locks()?;
             self.require_no_gaps()?;
@@ -400,24 +415,24 @@ impl Cluster {
         self.require_no_locks()?;
         self.spawn_operation(|port| calls::crowd(port), |_| {});
         self.require_no_locks()?;
-        if self.plan.is_combined && !self.disaster.has_begun {
+        if self.world.plan.is_combined && !self.world.disaster_phase.has_begun {
             self.spawn_operation(|port| workload::renewed_snapshot(port), |_| {});
             self.require_no_locks()?;
         }
         self.spawn_operation(|port| races::run_without_other_writers(port), |_| {});
         self.require_no_locks()?;
-        if self.plan.uses_shortcuts && !self.disaster.has_begun {
+        if self.world.plan.uses_shortcuts && !self.world.disaster_phase.has_begun {
             for script in staging::CommitScript::SCRIPTED {
-                if script == staging::CommitScript::LateForget && !self.plan.merges {
+                if script == staging::CommitScript::LateForget && !self.world.plan.merges {
                     continue;
                 }
                 self.spawn_operation(|port| script.run(port), |_| {});
                 self.require_no_locks()?;
             }
         }
-        if self.plan.machine == Machine::RealStore
-            && self.plan.allows_unknown_outcomes
-            && !self.disaster.has_begun
+        if self.world.plan.machine == Machine::RealStore
+            && self.world.plan.allows_unknown_outcomes
+            && !self.world.disaster_phase.has_begun
         {
             self.require_durable_backup()?;
         }
@@ -430,6 +445,7 @@ impl Cluster {
         let locked = |cluster: &Self| {
             Vec::from_iter(
                 cluster
+                    .world
                     .multis()
                     .map(|(node, multi)| (node.id, multi.lock_stats()))
                     .filter(|(_, stats)| stats.table_bytes + stats.optimistic_bytes > 0),
@@ -450,4 +466,9 @@ impl Cluster {
             format!("{} operations are in flight; {:?}", self.transactions.in_flight, locked(self)),
         ))
     }
+}
+
+/// Whether consumers watch ranges and rows expire. Only combined runs continue these during the disaster phase.
+fn runs_watches(world: &World) -> bool {
+    world.plan.has_watches() && (world.plan.is_combined || !world.disaster_phase.has_begun)
 }

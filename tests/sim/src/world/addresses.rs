@@ -13,11 +13,13 @@
 //! because that node could not tell the difference.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Event, index};
+use crate::cluster::Cluster;
 use crate::operator::elastic::REPORT_EVERY_NS;
 use crate::plan::FaultKind;
 use crate::world::disk::Crash;
+use crate::world::event::Event;
 use crate::world::node::Node;
+use crate::world::{World, index};
 use floe_core::boot_record::Founding;
 use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
 use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
@@ -88,7 +90,7 @@ fn stranger_state(node: NodeId, founding: Founding) -> Arc<ClusterState> {
     ClusterState::new(setup, Some(registry))
 }
 
-impl Cluster {
+impl World {
     /// Returns the address that a node has for a peer, or `None` if it knows no such member.
     pub(crate) fn address_of(&self, node: usize, peer: NodeId) -> Option<String> {
         self.nodes[node]
@@ -129,38 +131,6 @@ impl Cluster {
         self.pump_network();
     }
 
-    /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
-    /// takes an address that no live node has. In the second case, a stranger may take over its old one.
-    pub(crate) fn change_addresses(&mut self, node: usize, downtime_ns: Nanos) {
-        let may_move = |node: &&Node| !node.is_condemned && !self.plan.is_listed_founder(node.id);
-        let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
-        if moving.is_empty() {
-            return self.inject_fault_at(FaultKind::Join, node);
-        }
-        self.random.shuffle(&mut moving);
-        moving.truncate(1 + self.random.index(moving.len()));
-        self.count_fault(FaultKind::ChangeAddress, moving[0]);
-        let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.nodes[node].address.clone()));
-        if let [address] = &mut addresses[..] {
-            self.addresses.issued += 1;
-            let new =
-                self.maybe_take_dead_address().unwrap_or_else(|| format!("later-{}", self.addresses.issued));
-            let vacated = std::mem::replace(address, new);
-            if self.random.percent(70) {
-                self.addresses.foreign.insert(vacated);
-            }
-        }
-        addresses.rotate_left(1);
-        for (node, address) in moving.into_iter().zip(addresses) {
-            self.trace.note(self.queue.now(), &[29, node as u64], || {
-                format!("node {} moves to {address}", node + 1)
-            });
-            let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
-            self.crash_node(node, crash, downtime_ns);
-            self.nodes[node].address = address;
-        }
-    }
-
     /// Usually takes the address of a permanently dead node, if there is one. Peers may still look for that node
     /// there.
     pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
@@ -190,7 +160,7 @@ impl Cluster {
         }
 
         let oldest = self.nodes.iter().find(|other| {
-            other.id != id && !other.is_condemned && !self.disaster.returned.contains(&index(other.id))
+            other.id != id && !other.is_condemned && !self.disaster_phase.returned.contains(&index(other.id))
         });
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
         self.exchange_lost_nodes(node, &cluster_state, &seeds);
@@ -252,12 +222,65 @@ impl Cluster {
 
     /// Describes a live node whose address in the registry is wrong, if there is one.
     pub(crate) fn find_wrong_address(&self) -> Option<String> {
-        let registry = self.elastic.registry.as_ref()?;
+        let registry = self.registry.as_ref()?;
         self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
             let registered = &registry.node(id.0)?.node_info.address;
             (registered != address)
                 .then(|| format!("{id} is at {address}, and the registry says {registered}"))
         })
+    }
+
+    /// Exchanges a node's list of lost nodes with others, at the addresses that the production `ClusterState`
+    /// chooses.
+    fn exchange_lost_nodes(&self, node: usize, own: &ClusterState, seeds: &[String]) {
+        let named = own.peers_to_compare_losses_with(&BTreeSet::new());
+        let has_seeds = !named.is_empty() && !self.plan.is_listed_founder(self.nodes[node].id);
+        let seeds = if has_seeds { seeds } else { &[] };
+        for address in named.values().chain(seeds) {
+            if let Some(Endpoint::Node(other)) = self.endpoint_at(node, address)
+                && self.accepts_clients(other)
+                && let Some(other) = self.nodes[other].cluster_state()
+            {
+                other.merge_losses(own.losses());
+                own.merge_losses(other.losses());
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
+    /// takes an address that no live node has. In the second case, a stranger may take over its old one.
+    pub(crate) fn change_addresses(&mut self, node: usize, downtime_ns: Nanos) {
+        let may_move = |node: &&Node| !node.is_condemned && !self.world.plan.is_listed_founder(node.id);
+        let mut moving = Vec::from_iter(self.world.nodes.iter().filter(may_move).map(|node| index(node.id)));
+        if moving.is_empty() {
+            return self.inject_fault_at(FaultKind::Join, node);
+        }
+        self.world.random.shuffle(&mut moving);
+        moving.truncate(1 + self.world.random.index(moving.len()));
+        self.world.count_fault(FaultKind::ChangeAddress, moving[0]);
+        let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.world.nodes[node].address.clone()));
+        if let [address] = &mut addresses[..] {
+            self.world.addresses.issued += 1;
+            let new = self
+                .world
+                .maybe_take_dead_address()
+                .unwrap_or_else(|| format!("later-{}", self.world.addresses.issued));
+            let vacated = std::mem::replace(address, new);
+            if self.world.random.percent(70) {
+                self.world.addresses.foreign.insert(vacated);
+            }
+        }
+        addresses.rotate_left(1);
+        for (node, address) in moving.into_iter().zip(addresses) {
+            self.world.trace.note(self.world.queue.now(), &[29, node as u64], || {
+                format!("node {} moves to {address}", node + 1)
+            });
+            let crash = *self.world.random.pick(&[Crash::Process, Crash::Power]);
+            self.crash_node(node, crash, downtime_ns);
+            self.world.nodes[node].address = address;
+        }
     }
 }
 

@@ -5,10 +5,11 @@
 //! may permanently refuse to start only if a recovery has declared it lost.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Event};
 use crate::plan::RunPlan;
+use crate::world::World;
 use crate::world::clock::MS;
 use crate::world::disk::Crash;
+use crate::world::event::Event;
 use crate::world::hellos::IdentityFiles;
 use crate::world::node::{Node, Process};
 use crate::world::store::{RunningStore, StoreContext};
@@ -154,9 +155,9 @@ impl Node {
     }
 }
 
-impl Cluster {
+impl World {
     /// Runs the steps of a start that follow the recovery of all cores.
-    pub(crate) fn finish_start(&mut self, node: usize) {
+    pub(crate) fn finish_start(&self, node: usize) {
         let Some(Process { directory: Some(directory), store, cores, .. }) = &self.nodes[node].process else {
             return;
         };
@@ -171,7 +172,7 @@ impl Cluster {
         let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
         self.nodes[node].disk.crash(crash);
         if matches!(error.downcast_ref(), Some(NoteError::NodeLost { .. }))
-            && self.disaster.returned.contains(&node)
+            && self.disaster_phase.returned.contains(&node)
         {
             self.retire_node(node, error.to_string());
         } else if saw_errors {

@@ -7,8 +7,9 @@
 //! reject it for exactly that reason, because any other rejection would be held against a node.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, index};
+use crate::operator::upgrade::Upgrade;
 use crate::world::addresses::Endpoint;
+use crate::world::{World, index};
 use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
 use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_shard::{CoreAddr, NodeId};
@@ -62,7 +63,7 @@ impl IdentityFiles {
     }
 }
 
-impl Cluster {
+impl World {
     /// Returns the hello that one node sends to another.
     pub(crate) fn hello(&self, from: usize, to: usize) -> Hello {
         self.hello_to(from, self.nodes[to].id)
@@ -162,7 +163,7 @@ impl Cluster {
     ///
     /// If one node has lost its directory, they keep retrying. A node that turns out to run on an older copy stays
     /// down.
-    pub(crate) fn handshake(&mut self, pair: [CoreAddr; 2]) -> bool {
+    pub(crate) fn handshake(&mut self, upgrade: &Upgrade, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
         // The node with the lower id dials.
         if !self.dial(ends[0], pair[1].node) {
@@ -202,7 +203,7 @@ impl Cluster {
         }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
-            cluster_state.on_hello(peer.node, self.release_of(index(peer.node)));
+            cluster_state.on_hello(peer.node, upgrade.release_of(self, index(peer.node)));
             // Simulated nodes also connect while they boot, when their node infos have no boot epoch yet.
             let peer = &self.nodes[index(peer.node)];
             if let Some(&epoch) = peer.boot_epoch.get(&peer.incarnation) {

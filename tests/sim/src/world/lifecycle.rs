@@ -5,59 +5,22 @@
 //! violation.
 
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Event};
+use crate::cluster::Cluster;
+use crate::inspection::offline::inspect_offline;
+use crate::inspection::step_checks::ReplicaCheckers;
+use crate::world::World;
 use crate::world::clock::{MS, SEC, US};
 use crate::world::disk::Crash;
+use crate::world::event::Event;
 use crate::world::node::{Node, Process};
 use floe_core::op::Reply;
 use floe_core::seam::{Event as CoreEvent, Failure, Input};
+use floe_raft::Nanos;
 use floe_shard::{CoreAddr, Refusal};
 
-impl Cluster {
-    /// Starts a node's process from the contents of its disk, unless the node is retired.
-    pub fn start_node(&mut self, node: usize) {
-        if self.nodes[node].is_condemned {
-            return;
-        }
-        let now = self.now();
-        self.inspect_offline(node);
-        let errors_before = self.nodes[node].disk.errors;
-        let has_faults = self.faults_enabled && self.nodes[node].incarnation > 0;
-        let process = match Process::start(
-            &mut self.nodes[node],
-            now,
-            &self.plan,
-            &self.initial_shards,
-            &self.stores,
-            has_faults,
-        ) {
-            Ok(process) => process,
-            Err(error) => {
-                return self.on_start_failed(node, &error, self.nodes[node].disk.errors > errors_before);
-            }
-        };
-        let Node { id, incarnation, .. } = self.nodes[node];
-        let cores = process.cores.len() as u16;
-        self.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
-            format!("start {id}, {cores} cores, incarnation {incarnation}")
-        });
-        if process.store.is_some() {
-            self.queue.after(0, Event::Background(node, incarnation));
-        }
-        self.nodes[node].process = Some(process);
-        self.nodes[node].save_peers();
-        self.rare_events.starts += 1;
-        self.network.node_up(now, id, cores);
-        self.queue.after(20 * MS, Event::DiscoverPeers(node, incarnation, 0));
-        self.pump_network();
-        for core in 0..cores {
-            self.execute_effects(node, core);
-            self.wake(node, core);
-        }
-    }
-
+impl World {
     /// Ends a node's process. Everything in memory is lost, and its clients get no responses.
-    pub fn end_node(&mut self, node: usize, crash: Crash) {
+    pub(crate) fn end_node(&mut self, checkers: &mut ReplicaCheckers, node: usize, crash: Crash) {
         let now = self.now();
         let Some(mut process) = self.nodes[node].process.take() else {
             if crash == Crash::Power {
@@ -66,14 +29,14 @@ impl Cluster {
             return;
         };
         let Node { id, incarnation, .. } = self.nodes[node];
-        self.recovery.on_process_end(id, incarnation, |shard| process.has_destroyed(shard));
+        checkers.recovery.on_process_end(id, incarnation, |shard| process.has_destroyed(shard));
         self.trace.note(now, &[2, id.0, crash as u64], || format!("end {id} by {crash:?}"));
         if let Some(store) = &mut process.store {
             store.interrupt(&self.nodes[node].disk);
         }
         self.nodes[node].disk.crash(crash);
         self.nodes[node].paused_until = 0;
-        self.safety.forget(id);
+        checkers.safety.forget(id);
         self.rare_events.installs += process.installs();
         self.rare_events.compacted_bytes += process.compacted_bytes();
         for (client, _) in process.cores.into_iter().flat_map(|core| core.clients.into_values()) {
@@ -101,51 +64,6 @@ impl Cluster {
             self.input(node, incarnation, core, Input::Shutdown);
         }
         self.queue.after(20 * SEC, Event::Kill(node, incarnation));
-    }
-
-    pub(crate) fn on_event(&mut self, node: usize, core: u16, event: CoreEvent) {
-        let now = self.queue.now();
-        let me = CoreAddr { node: self.nodes[node].id, core };
-        self.trace.record_on_core(now, me, &[7], || format!("-> event {event:?}"));
-        let Node { ref mut process, incarnation, ref mut boot_epoch, ref disk, .. } = self.nodes[node];
-        let Some(process) = process else { return };
-        match event {
-            CoreEvent::Started(report) => {
-                process.started += 1;
-                self.rare_events.torn_tails += u64::from(report.torn_bytes > 0);
-                self.rare_events.rehomed += report.rehomed as u64;
-                // All cores of a process must report the same boot epoch, and it must be higher than all earlier
-                // ones.
-                let known = boot_epoch.entry(incarnation).or_insert(report.boot_epoch);
-                let known = *known;
-                let highest = boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max();
-                if known != report.boot_epoch || highest.is_some_and(|highest| highest >= known) {
-                    let detail =
-                        format!("{me}: boot epoch {} after {highest:?}, {known} here", report.boot_epoch);
-                    self.record_violation(Violation::new("boot epoch", detail));
-                }
-                if self.nodes[node].is_started() {
-                    self.nodes[node].disk.machine_files.remove_strays();
-                    self.finish_start(node);
-                    self.check_started(node);
-                    self.start_coordinator(node, &report);
-                }
-            }
-            CoreEvent::Stopped => {
-                process.stopped += 1;
-                if process.stopped == process.cores.len() {
-                    self.reject_late_requests(node);
-                    self.end_node(node, Crash::Process);
-                }
-            }
-            CoreEvent::Failed(failure) => {
-                process.is_ending = true;
-                let saw_errors = disk.errors > process.disk_errors_before;
-                self.rare_events.failed_cores += 1;
-                self.on_failure(node, me, &failure, saw_errors);
-            }
-            CoreEvent::Leader { .. } => {}
-        }
     }
 
     /// Rejects the requests that arrived after a core's last turn, as `mailbox::Mailbox::refuse_posts` does.
@@ -200,5 +118,142 @@ impl Cluster {
         self.rare_events.condemned += 1;
         let kill_after_ns = self.random.skewed(10 * MS);
         self.queue.after(kill_after_ns, Event::Kill(node, incarnation));
+    }
+
+    /// Ends a node's process and starts it again after `downtime_ns`.
+    pub(crate) fn crash_node(
+        &mut self,
+        checkers: &mut ReplicaCheckers,
+        node: usize,
+        crash: Crash,
+        downtime_ns: Nanos,
+    ) {
+        self.end_node(checkers, node, crash);
+        let incarnation = self.nodes[node].incarnation;
+        self.queue.after(downtime_ns, Event::Restart(node, incarnation));
+    }
+
+    /// Cuts the power of all nodes at once. Each one restarts after about `downtime_ns`.
+    pub(crate) fn power_cut_all(&mut self, checkers: &mut ReplicaCheckers, downtime_ns: Nanos) {
+        for node in 0..self.nodes.len() {
+            let downtime_ns = downtime_ns + self.random.below(100 * MS);
+            self.crash_node(checkers, node, Crash::Power, downtime_ns);
+        }
+    }
+
+    /// Shuts a node down cleanly, and restarts it some time later.
+    pub fn restart_cleanly(&mut self, node: usize, downtime_ns: Nanos) {
+        self.shut_down(node);
+        let incarnation = self.nodes[node].incarnation;
+        // A restart is ignored while the old process is still running, so schedule several attempts.
+        for seconds in 1..=30 {
+            self.queue.after(downtime_ns + seconds * SEC, Event::Restart(node, incarnation));
+        }
+    }
+
+    /// Crashes a node, and restarts it with a different number of cores.
+    pub(crate) fn restart_with_other_cores(
+        &mut self,
+        checkers: &mut ReplicaCheckers,
+        node: usize,
+        downtime_ns: Nanos,
+    ) {
+        let cores = &mut self.nodes[node].cores_next;
+        *cores = 1 + (*cores + self.random.below(2) as u16) % 3;
+        let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
+        self.crash_node(checkers, node, crash, downtime_ns);
+    }
+}
+
+impl Cluster {
+    /// Starts a node's process from the contents of its disk, unless the node is retired.
+    pub fn start_node(&mut self, node: usize) {
+        if self.world.nodes[node].is_condemned {
+            return;
+        }
+        let now = self.now();
+        inspect_offline(&mut self.world, node);
+        let errors_before = self.world.nodes[node].disk.errors;
+        let has_faults = self.world.faults_enabled && self.world.nodes[node].incarnation > 0;
+        let process = match Process::start(
+            &mut self.world.nodes[node],
+            now,
+            &self.world.plan,
+            &self.world.initial_shards,
+            &self.world.stores,
+            has_faults,
+        ) {
+            Ok(process) => process,
+            Err(error) => {
+                return self.world.on_start_failed(
+                    node,
+                    &error,
+                    self.world.nodes[node].disk.errors > errors_before,
+                );
+            }
+        };
+        let Node { id, incarnation, .. } = self.world.nodes[node];
+        let cores = process.cores.len() as u16;
+        self.world.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
+            format!("start {id}, {cores} cores, incarnation {incarnation}")
+        });
+        if process.store.is_some() {
+            self.world.queue.after(0, Event::Background(node, incarnation));
+        }
+        self.world.nodes[node].process = Some(process);
+        self.world.nodes[node].save_peers();
+        self.world.rare_events.starts += 1;
+        self.world.network.node_up(now, id, cores);
+        self.world.queue.after(20 * MS, Event::DiscoverPeers(node, incarnation, 0));
+        self.world.pump_network();
+        for core in 0..cores {
+            self.execute_effects(node, core);
+            self.world.wake(node, core);
+        }
+    }
+
+    pub(crate) fn on_event(&mut self, node: usize, core: u16, event: CoreEvent) {
+        let now = self.world.queue.now();
+        let me = CoreAddr { node: self.world.nodes[node].id, core };
+        self.world.trace.record_on_core(now, me, &[7], || format!("-> event {event:?}"));
+        let Node { ref mut process, incarnation, ref mut boot_epoch, ref disk, .. } = self.world.nodes[node];
+        let Some(process) = process else { return };
+        match event {
+            CoreEvent::Started(report) => {
+                process.started += 1;
+                self.world.rare_events.torn_tails += u64::from(report.torn_bytes > 0);
+                self.world.rare_events.rehomed += report.rehomed as u64;
+                // All cores of a process must report the same boot epoch, and it must be higher than all earlier
+                // ones.
+                let known = boot_epoch.entry(incarnation).or_insert(report.boot_epoch);
+                let known = *known;
+                let highest = boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max();
+                if known != report.boot_epoch || highest.is_some_and(|highest| highest >= known) {
+                    let detail =
+                        format!("{me}: boot epoch {} after {highest:?}, {known} here", report.boot_epoch);
+                    self.world.record_violation(Violation::new("boot epoch", detail));
+                }
+                if self.world.nodes[node].is_started() {
+                    self.world.nodes[node].disk.machine_files.remove_strays();
+                    self.world.finish_start(node);
+                    self.checkers.check_started(&mut self.world, &self.merges, node);
+                    self.start_coordinator(node, &report);
+                }
+            }
+            CoreEvent::Stopped => {
+                process.stopped += 1;
+                if process.stopped == process.cores.len() {
+                    self.world.reject_late_requests(node);
+                    self.world.end_node(&mut self.checkers, node, Crash::Process);
+                }
+            }
+            CoreEvent::Failed(failure) => {
+                process.is_ending = true;
+                let saw_errors = disk.errors > process.disk_errors_before;
+                self.world.rare_events.failed_cores += 1;
+                self.world.on_failure(node, me, &failure, saw_errors);
+            }
+            CoreEvent::Leader { .. } => {}
+        }
     }
 }

@@ -25,11 +25,12 @@ mod tests;
 pub(crate) use checked::tree_of;
 pub use file_system::StoreFiles;
 
-use crate::cluster::{Cluster, Event};
 use crate::plan::RunPlan;
+use crate::world::World;
 use crate::world::clock::MS;
 use crate::world::disk::Disk;
 use crate::world::environment::Environment;
+use crate::world::event::Event;
 use crate::world::machine::{Machine, MachineFiles};
 use crate::world::node::{Node, Process};
 use checked::{CheckedStore, Models};
@@ -157,7 +158,7 @@ fn draw_settings(plan: &RunPlan, random: &mut Random) -> (LsmSettings, Compactio
     (settings, compaction)
 }
 
-impl Cluster {
+impl World {
     /// Runs the next piece of a store's background work, and schedules the one after it.
     pub(crate) fn run_background(&mut self, node: usize, incarnation: u64) {
         if self.nodes[node].incarnation != incarnation {

@@ -22,54 +22,59 @@ fn plan() -> RunPlan {
 }
 
 fn quiet_replicas(cluster: &Cluster) -> usize {
-    cluster.multis().map(|(_, multi)| multi.quiet_replicas()).sum()
+    cluster.world.multis().map(|(_, multi)| multi.quiet_replicas()).sum()
 }
 
 /// The number of elections that each core has started.
 fn campaigns(cluster: &Cluster) -> Vec<u64> {
-    cluster.multis().map(|(_, multi)| multi.stats().campaigns).collect()
+    cluster.world.multis().map(|(_, multi)| multi.stats().campaigns).collect()
 }
 
 /// In a cluster this large, the checkers only examine replicas that have had a turn. This asserts that examining all
 /// replicas finds nothing new.
 fn assert_checkers_missed_nothing(cluster: &mut Cluster) {
-    let seen = (cluster.safety.checked, cluster.safety.elections);
+    let seen = (cluster.checkers.safety.checked, cluster.checkers.safety.elections);
     cluster.check_all_replicas().unwrap();
-    assert_eq!((cluster.safety.checked, cluster.safety.elections), seen, "entries and elections seen");
+    assert_eq!(
+        (cluster.checkers.safety.checked, cluster.checkers.safety.elections),
+        seen,
+        "entries and elections seen"
+    );
 }
 
 #[test]
 fn ten_thousand_idle_groups_are_silent_and_fail_over_without_an_election_burst() {
     let mut cluster = Cluster::new(plan());
     let half = u64::from(GROUPS / 2);
-    assert!(cluster.run_until(20 * SEC, |cluster| cluster.safety.elections >= half).unwrap());
+    assert!(cluster.run_until(20 * SEC, |cluster| cluster.checkers.safety.elections >= half).unwrap());
     assert_checkers_missed_nothing(&mut cluster);
 
     let all = 3 * GROUPS as usize;
     let quiet =
         (0..200).any(|_| cluster.run_for(100 * MS).map(|()| quiet_replicas(&cluster) == all).unwrap());
     assert!(quiet, "{} of {all} replicas are quiet", quiet_replicas(&cluster));
-    cluster.network.sent = SentStats::default();
+    cluster.world.network.sent = SentStats::default();
     cluster.run_for(3 * SEC).unwrap();
     assert_eq!(quiet_replicas(&cluster), all);
     // Each node has two cores, and each core talks to its counterpart on the two other nodes. There are 100 heartbeat
     // intervals, each with a heartbeat and a response.
-    let SentStats { frames, bytes_max } = cluster.network.sent;
+    let SentStats { frames, bytes_max } = cluster.world.network.sent;
     assert!((1150..=2450).contains(&frames), "{frames} frames in 3 s");
     assert!(bytes_max < 200, "a frame of {bytes_max} bytes must contain a message of some group");
     cluster.require_idle_leases().unwrap();
 
     let orphans: Vec<_> = cluster
+        .world
         .shards
         .iter()
         .map(|place| place.shard)
-        .filter(|shard| cluster.leader(*shard) == Some(0))
+        .filter(|shard| cluster.world.leader(*shard) == Some(0))
         .collect();
     assert!(orphans.len() > GROUPS as usize / 4, "{} groups are led from node 1", orphans.len());
     cluster.crash_node(0, Crash::Process, 60 * SEC);
     let mut before = campaigns(&cluster);
     let mut campaigns_max = 0;
-    let within = 3 * cluster.plan.election_timeout_ns();
+    let within = 3 * cluster.world.plan.election_timeout_ns();
     let end = cluster.run_until(within, |cluster| {
         let now = campaigns(cluster);
         campaigns_max =
@@ -78,9 +83,9 @@ fn ten_thousand_idle_groups_are_silent_and_fail_over_without_an_election_burst()
         false
     });
     end.unwrap();
-    let leaderless = orphans.iter().filter(|shard| cluster.leader(**shard).is_none()).count();
+    let leaderless = orphans.iter().filter(|shard| cluster.world.leader(**shard).is_none()).count();
     assert_eq!(leaderless, 0, "of {} groups, within {within} ns", orphans.len());
-    let max = cluster.plan.shard.campaigns_per_turn_max as u64;
+    let max = cluster.world.plan.shard.campaigns_per_turn_max as u64;
     assert!((1..=max).contains(&campaigns_max), "{campaigns_max} campaigns begun in one turn, at most {max}");
     assert_checkers_missed_nothing(&mut cluster);
 }

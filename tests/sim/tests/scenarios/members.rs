@@ -11,7 +11,7 @@ use floe_sim::world::disk::Crash;
 
 /// The shard that the scenarios use. It is bootstrapped on the first three nodes.
 pub(crate) fn shard(cluster: &Cluster) -> ShardId {
-    cluster.shards[0].shard
+    cluster.world.shards[0].shard
 }
 
 /// Asks the shard's leader for one membership change, and returns whether it was carried out.
@@ -26,7 +26,7 @@ fn try_change_in(
     to: Seat,
     force: bool,
 ) -> Result<bool, Violation> {
-    let leader = cluster.leader(shard_id).expect("a leader");
+    let leader = cluster.world.leader(shard_id).expect("a leader");
     let member_change = MemberChange { node: NodeId(node), to };
     let client = cluster.request_membership_change(leader, shard_id, vec![member_change], force);
     cluster.run_until(5 * SEC, |cluster| cluster.outcome(client).is_some())?;
@@ -57,7 +57,7 @@ pub(crate) fn set_seat_in(
 fn learner_that_was_never_reached_is_not_promoted() {
     on_seeds(4, |cluster| {
         load(cluster, 100)?;
-        let founders = cluster.descriptor(shard(cluster));
+        let founders = cluster.world.descriptor(shard(cluster));
         let absent = (1..=4).find(|node| founders.replica_on(NodeId(*node)).is_none());
         let absent = absent.expect("one of four is no founder");
         cluster.crash_node(absent as usize - 1, Crash::Process, 60 * SEC);
@@ -97,7 +97,7 @@ fn removed_founders_with_wiped_directories_do_not_bootstrap_again() {
                     cluster.wipe(node, 10 * MS);
                 }
                 cluster.run_for(2 * SEC)?;
-                let operations = cluster.clients.counts.begun;
+                let operations = cluster.workload.clients.counts.begun;
                 load(cluster, operations + 200)?;
                 heal_and_check(cluster).map(|_| ())
             },
@@ -109,16 +109,16 @@ fn removed_founders_with_wiped_directories_do_not_bootstrap_again() {
 #[test]
 fn founder_that_never_reported_can_be_drained() -> Result<(), Violation> {
     let mut cluster = Cluster::new(RunPlan { meta: MetaShardMode::Elastic, ..RunPlan::quiet(1, 3) });
-    cluster.run_until(5 * SEC, |cluster| cluster.leader(shard(cluster)).is_some())?;
+    cluster.run_until(5 * SEC, |cluster| cluster.world.leader(shard(cluster)).is_some())?;
     cluster.crash_node(2, Crash::Process, 6 * SEC);
     cluster.run_for(2 * SEC)?;
     for _ in 0..8 {
-        cluster.request_change(Change::Drain(3));
+        cluster.world.request_change(Change::Drain(3));
     }
     cluster.join();
     cluster.run_for(5 * SEC)?;
     cluster.require_settled()?;
-    assert_eq!((cluster.rare_events.joins, cluster.rare_events.drains), (1, 1));
+    assert_eq!((cluster.world.rare_events.joins, cluster.world.rare_events.drains), (1, 1));
     Ok(())
 }
 
@@ -140,15 +140,15 @@ fn replicas_created_from_a_pre_split_snapshot_can_campaign() {
         set_seat(cluster, 2, Seat::Learner)?;
         cluster.run_for(SEC)?;
         set_seat(cluster, 2, Seat::Vacant)?;
-        cluster.split_at(&[cluster.clients.keys() / 2]);
-        assert!(cluster.run_until(5 * SEC, |cluster| cluster.shards.len() > 1)?, "nothing was split");
+        cluster.split_at(&[cluster.workload.clients.keys() / 2]);
+        assert!(cluster.run_until(5 * SEC, |cluster| cluster.world.shards.len() > 1)?, "nothing was split");
         for seat in [Seat::Learner, Seat::Voter] {
             set_seat(cluster, 2, seat)?;
             set_seat(cluster, 3, seat)?;
         }
         cluster.crash_node(0, Crash::Process, 60 * SEC);
         assert!(
-            cluster.run_until(3 * SEC, |cluster| cluster.leader(parent).is_some())?,
+            cluster.run_until(3 * SEC, |cluster| cluster.world.leader(parent).is_some())?,
             "no leader was elected"
         );
         heal_and_check(cluster).map(|_| ())
@@ -163,7 +163,7 @@ fn learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
     cluster.run_for(2 * SEC)?;
     set_seat(cluster, 4, Seat::Learner)?;
     cluster.run_for(SEC)?;
-    cluster.isolate(3, 4 * SEC);
+    cluster.world.isolate(3, 4 * SEC);
     set_seat(cluster, 4, Seat::Vacant)?;
     // Restart the voters, so that the next leader does not know that the learner still has to be notified.
     cluster.run_for(SEC)?;
@@ -171,7 +171,7 @@ fn learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
         cluster.crash_node(node, Crash::Process, MS);
     }
     let is_gone = |cluster: &mut Cluster| {
-        cluster.multis().filter(|(_, multi)| multi.raft(shard_id).is_some()).count() == 3
+        cluster.world.multis().filter(|(_, multi)| multi.raft(shard_id).is_some()).count() == 3
     };
     cluster.run_for(4 * SEC)?;
     assert!(cluster.run_until(10 * SEC, is_gone)?, "the learner is still there");
@@ -197,7 +197,7 @@ fn placement_driver_notifies_a_removed_voter_whose_peers_have_all_left() -> Resu
             cluster.run_for(SEC)?;
         }
         heal_and_check(cluster)?;
-        let replicas = cluster.multis().filter(|(_, multi)| multi.raft(shard_id).is_some());
+        let replicas = cluster.world.multis().filter(|(_, multi)| multi.raft(shard_id).is_some());
         assert_eq!(replicas.count(), replicas_at_last, "{meta:?}");
     }
     Ok(())
@@ -211,12 +211,12 @@ fn move_overtaken_by_other_changes_leaves_no_learner_behind() {
         |cluster| {
             let shard_id = shard(cluster);
             let has_learner =
-                |cluster: &mut Cluster| cluster.descriptor(shard_id).replica_on(NodeId(4)).is_some();
+                |cluster: &mut Cluster| cluster.world.descriptor(shard_id).replica_on(NodeId(4)).is_some();
             cluster.run_for(3 * SEC)?;
-            let epoch = cluster.descriptor(shard_id).epoch.membership;
-            cluster.request_change(Change::Move { shard: shard_id.0, epoch, from: 1, to: 4 });
+            let epoch = cluster.world.descriptor(shard_id).epoch.membership;
+            cluster.world.request_change(Change::Move { shard: shard_id.0, epoch, from: 1, to: 4 });
             assert!(cluster.run_until(5 * SEC, has_learner)?, "the move doesn't begin");
-            cluster.isolate(3, 200 * MS);
+            cluster.world.isolate(3, 200 * MS);
             set_seat(cluster, 5, Seat::Learner)?;
             set_seat(cluster, 5, Seat::Vacant)?;
             assert!(has_learner(cluster), "the move took a step between the two changes");

@@ -25,8 +25,8 @@ fn plan(seed: u64) -> RunPlan {
 
 fn split(cluster: &mut Cluster) -> Result<(), Violation> {
     for _ in 0..10 {
-        cluster.split_at(&[cluster.clients.keys() / 2]);
-        if cluster.run_until(SEC, |cluster| cluster.leader(CHILD).is_some())? {
+        cluster.split_at(&[cluster.workload.clients.keys() / 2]);
+        if cluster.run_until(SEC, |cluster| cluster.world.leader(CHILD).is_some())? {
             return cluster.run_for(SEC);
         }
     }
@@ -34,16 +34,19 @@ fn split(cluster: &mut Cluster) -> Result<(), Violation> {
 }
 
 fn third_node_has(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster.multis().any(|(node, multi)| node.id == NodeId(3) && multi.raft(shard).is_some())
+    cluster.world.multis().any(|(node, multi)| node.id == NodeId(3) && multi.raft(shard).is_some())
 }
 
 /// Repeats a change until node 3 has this member state in the registry.
 fn change_until(cluster: &mut Cluster, change: &Change, standing: MemberState) -> Result<(), Violation> {
     for _ in 0..20 {
-        cluster.request_change(change.clone());
+        cluster.world.request_change(change.clone());
         cluster.run_for(SEC)?;
-        let record =
-            cluster.node(0).cluster_state().and_then(|cluster_state| cluster_state.record_of(NodeId(3)));
+        let record = cluster
+            .world
+            .node(0)
+            .cluster_state()
+            .and_then(|cluster_state| cluster_state.record_of(NodeId(3)));
         if record.is_some_and(|record| record.state == standing) {
             return Ok(());
         }
@@ -56,7 +59,7 @@ fn change_until(cluster: &mut Cluster, change: &Change, standing: MemberState) -
 fn replace_third_node(cluster: &mut Cluster) -> Result<(), Violation> {
     cluster.wipe(2, 10 * MS);
     cluster.run_for(2 * SEC)?;
-    for known in cluster.shards.clone().iter() {
+    for known in cluster.world.shards.clone().iter() {
         set_seat_in(cluster, known.shard, 3, Seat::Vacant)?;
     }
     change_until(cluster, &Change::Evict(3), MemberState::Evicted)?;
@@ -71,14 +74,14 @@ fn voter_lost_with_its_directory_is_not_recreated() {
     on_plans(plan, |cluster| {
         cluster.run_for(2 * SEC)?;
         split(cluster)?;
-        let old = cluster.descriptor(CHILD);
+        let old = cluster.world.descriptor(CHILD);
         replace_third_node(cluster)?;
         // Forge the message that a replica would send if it had not heard of the eviction.
         let sender = old.replica_on(NodeId(1)).unwrap().replica;
         for _ in 0..30 {
             let descriptor = Box::new(old.clone());
             let message = PeerMessage::Placement { shard: CHILD, from: sender, to: sender, descriptor };
-            cluster.forge(2, 0, CHILD, vec![message]);
+            cluster.world.forge(2, 0, CHILD, vec![message]);
             let is_back = cluster.run_until(100 * MS, |cluster| third_node_has(cluster, CHILD))?;
             assert!(!is_back, "the voter is back without its votes");
         }
@@ -97,12 +100,12 @@ fn new_directory_creates_a_missing_voter_of_a_later_shard() {
         cluster.crash_node(2, Crash::Process, 600 * SEC);
         split(cluster)?;
         // Write until the parent's log is compacted, so that node 3 skips the split entry by installing a snapshot.
-        load(cluster, cluster.clients.counts.begun + 2000)?;
+        load(cluster, cluster.workload.clients.counts.begun + 2000)?;
         cluster.crash_node(0, Crash::Process, 600 * SEC);
         cluster.run_for(2 * SEC)?;
         cluster.start_node(2);
         assert!(
-            cluster.run_until(20 * SEC, |cluster| cluster.leader(CHILD).is_some())?,
+            cluster.run_until(20 * SEC, |cluster| cluster.world.leader(CHILD).is_some())?,
             "no leader was elected"
         );
         heal_and_check(cluster).map(|_| ())

@@ -21,14 +21,14 @@ fn light_plan(seed: u64) -> RunPlan {
 /// remain.
 fn restart_keeping_old_streams(cluster: &mut Cluster, node: usize, cores: u16) -> Result<(), Violation> {
     let old = streams(cluster, node);
-    cluster.set_cores(node, cores);
+    cluster.world.set_cores(node, cores);
     cluster.crash_node(node, Crash::Power, 10 * MS);
-    assert!(!cluster.node(node).is_started(), "it is down");
+    assert!(!cluster.world.node(node).is_started(), "it is down");
     assert!(
-        cluster.run_until(10 * SEC, |cluster| cluster.node(node).is_started())?,
+        cluster.run_until(10 * SEC, |cluster| cluster.world.node(node).is_started())?,
         "node {node} doesn't start"
     );
-    cluster.fill_disk(node, SEC);
+    cluster.world.fill_disk(node, SEC);
     cluster.run_for(2 * SEC)?;
     let now = streams(cluster, node);
     assert!(
@@ -40,21 +40,21 @@ fn restart_keeping_old_streams(cluster: &mut Cluster, node: usize, cores: u16) -
 
 /// The WAL streams that have files on a node's disk.
 fn streams(cluster: &Cluster, node: usize) -> BTreeSet<String> {
-    let files = cluster.node(node).disk.listing().into_iter().map(|(path, _)| path);
+    let files = cluster.world.node(node).disk.listing().into_iter().map(|(path, _)| path);
     files.filter_map(|path| Some(path.strip_prefix("wal/")?.split('/').next()?.to_string())).collect()
 }
 
 /// The id of the node's replica of the test shard, if it has one.
 fn replica_id_on(cluster: &Cluster, node: usize) -> Option<u64> {
-    let cores = cluster.node(node).process.iter().flat_map(|process| &process.cores);
+    let cores = cluster.world.node(node).process.iter().flat_map(|process| &process.cores);
     let mut multis = cores.filter_map(|core| core.worker.multi());
     multis.find_map(|multi| multi.raft(shard(cluster))).map(|raft| raft.id().get())
 }
 
 /// Returns the node index and the node id of one of the shard's followers.
 fn follower(cluster: &Cluster) -> (usize, u64) {
-    let leader = cluster.leader(shard(cluster)).expect("a leader") as u64 + 1;
-    let descriptor = cluster.descriptor(shard(cluster));
+    let leader = cluster.world.leader(shard(cluster)).expect("a leader") as u64 + 1;
+    let descriptor = cluster.world.descriptor(shard(cluster));
     let mut places = descriptor.replicas.iter().map(|place| place.node.0);
     let id = places.find(|id| *id != leader).expect("three voters");
     (id as usize - 1, id)
@@ -135,11 +135,11 @@ fn old_streams_are_removed_only_after_every_replica_is_in_a_new_one() {
         RunPlan { shards: 2_000, replication: 1, load: Load { clients: 0, ..plan.load }, ..plan }
     };
     on_plans(plan, |cluster| {
-        let is_started = |cluster: &mut Cluster| cluster.node(0).is_started();
+        let is_started = |cluster: &mut Cluster| cluster.world.node(0).is_started();
         assert!(cluster.run_until(10 * SEC, is_started)?);
         cluster.run_for(SEC)?;
         let old = streams(cluster, 0);
-        cluster.set_cores(0, 1);
+        cluster.world.set_cores(0, 1);
         cluster.crash_node(0, Crash::Power, 10 * MS);
         let is_removing_old_streams = |cluster: &mut Cluster| !old.is_subset(&streams(cluster, 0));
         assert!(cluster.run_until(10 * SEC, is_removing_old_streams)?, "the old streams stay");

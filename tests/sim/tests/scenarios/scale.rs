@@ -6,8 +6,9 @@ use floe_core::placement::{Change, RangePin};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_sim::checker::Violation;
-use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
+use floe_sim::cluster::Cluster;
 use floe_sim::plan::{MetaShardMode, RunPlan};
+use floe_sim::workload::FIRST_PROBE_CLIENT;
 use floe_sim::world::clock::{MS, SEC, US};
 use floe_sim::world::disk::Crash;
 
@@ -38,32 +39,36 @@ fn started(plan: RunPlan) -> Result<Cluster, Violation> {
 }
 
 fn leader_counts(cluster: &Cluster) -> Vec<usize> {
-    let mut leader_counts = vec![0; cluster.plan.cores.len()];
-    for node in cluster.shards.iter().filter_map(|descriptor| cluster.leader(descriptor.shard)) {
+    let mut leader_counts = vec![0; cluster.world.plan.cores.len()];
+    for node in cluster.world.shards.iter().filter_map(|descriptor| cluster.world.leader(descriptor.shard)) {
         leader_counts[node] += 1;
     }
     leader_counts
 }
 
 fn set_distance(cluster: &mut Cluster, last: u64, round_trip_ns: Nanos) {
-    cluster.network.distances.extend((1..last).map(|other| ([other, last].map(NodeId), round_trip_ns / 2)));
+    cluster
+        .world
+        .network
+        .distances
+        .extend((1..last).map(|other| ([other, last].map(NodeId), round_trip_ns / 2)));
 }
 
 #[test]
 fn restarted_64_core_node_regains_its_leaders_and_balancing_stops() -> Outcome {
     let cluster = &mut started(with_long_timeouts(plan(3, 64, 48)))?;
-    cluster.restart_cleanly(2, 100 * MS);
+    cluster.world.restart_cleanly(2, 100 * MS);
     cluster.run_for(9 * SEC)?;
-    let elections = cluster.safety.elections;
+    let elections = cluster.checkers.safety.elections;
     cluster.run_for(4 * SEC)?;
-    assert_eq!((leader_counts(cluster), cluster.safety.elections), (vec![16; 3], elections));
+    assert_eq!((leader_counts(cluster), cluster.checkers.safety.elections), (vec![16; 3], elections));
     Ok(())
 }
 
 #[test]
 fn preferred_leaders_fail_over_quickly_and_return() -> Outcome {
     let cluster = &mut started(plan(3, 2, 12))?;
-    cluster.request_change(Change::Pin(RangePin::range("", "").leader("zone=2")));
+    cluster.world.request_change(Change::Pin(RangePin::range("", "").leader("zone=2")));
     cluster.run_for(3 * SEC)?;
     assert_eq!(leader_counts(cluster), [0, 12, 0]);
     cluster.crash_node(1, Crash::Process, SEC);
@@ -90,13 +95,14 @@ fn hot_shards_on_one_node_spread_over_four_leaders() -> Outcome {
     let mut plan = RunPlan { replication: 6, ..plan(6, 1, 24) };
     plan.load.keys = 24;
     let cluster = &mut started(plan)?;
-    let leaders =
-        |cluster: &Cluster| [0, 6, 12, 18].map(|at| cluster.leader(cluster.shards[at].shard).unwrap());
+    let leaders = |cluster: &Cluster| {
+        [0, 6, 12, 18].map(|at| cluster.world.leader(cluster.world.shards[at].shard).unwrap())
+    };
     assert_eq!(leaders(cluster), [0; 4]);
     for call in 0..20_000 {
         let client = FIRST_PROBE_CLIENT + call;
         let now = cluster.now();
-        let put = cluster.clients.put(now, client, call % 4 * 6);
+        let put = cluster.workload.clients.put(now, client, call % 4 * 6);
         cluster.submit(client, 1, put);
         cluster.run_for(600 * US)?;
     }
@@ -107,13 +113,13 @@ fn hot_shards_on_one_node_spread_over_four_leaders() -> Outcome {
 #[test]
 fn cores_without_a_common_group_heartbeat_rarely_and_stay_connected() -> Outcome {
     let cluster = &mut started(plan(25, 4, 25))?;
-    let frames = cluster.network.sent.frames;
-    let connections = cluster.network.connections_made();
+    let frames = cluster.world.network.sent.frames;
+    let connections = cluster.world.network.connections_made();
     cluster.run_for(3 * SEC)?;
     // At the full rate, each core would send a heartbeat and a response to 24 others in each of 100 intervals.
-    let frames = cluster.network.sent.frames - frames;
+    let frames = cluster.world.network.sent.frames - frames;
     println!("{frames} frames");
-    assert!(frames < 100 * 24 * 2 * 100 / 5 && cluster.network.connections_made() == connections);
+    assert!(frames < 100 * 24 * 2 * 100 / 5 && cluster.world.network.connections_made() == connections);
     cluster.require_idle_leases()
 }
 
@@ -132,25 +138,25 @@ fn wals_of_64_cores_stay_below_the_disk_limit_without_delaying_lone_writes() -> 
     plan.wal.segment_bytes_max = 1 << 20;
     let cluster = &mut started(plan)?;
     for node in 0..3 {
-        cluster.tune(node, |tuning| tuning.frame_gap_ns = MS);
+        cluster.world.tune(node, |tuning| tuning.frame_gap_ns = MS);
     }
     let mut calls = FIRST_PROBE_CLIENT..;
     let mut put = |cluster: &mut Cluster| {
         let client = calls.next().unwrap();
         let now = cluster.now();
-        let put = cluster.clients.put(now, client, (floe_raft::mix(client.into()) % 384) as u32);
+        let put = cluster.workload.clients.put(now, client, (floe_raft::mix(client.into()) % 384) as u32);
         cluster.submit(client, 0, put);
         client
     };
     let mut writes = 0;
     for _ in 0..2 {
-        let before = cluster.node(0).writes.count;
+        let before = cluster.world.node(0).writes.count;
         let began = cluster.now();
         for _ in 0..10_000 {
             put(cluster);
             cluster.run_for(100 * US)?;
         }
-        writes = (cluster.node(0).writes.count - before) * SEC / (cluster.now() - began);
+        writes = (cluster.world.node(0).writes.count - before) * SEC / (cluster.now() - began);
     }
     println!("{writes} writes per second");
     assert!(writes < 2400);
@@ -177,11 +183,11 @@ fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Out
         cluster.crash_node(node, Crash::Power, 8 * SEC);
     }
     cluster.run_for(6 * SEC)?;
-    let written = cluster.clients.counts.written;
+    let written = cluster.workload.clients.counts.written;
     cluster.run_for(SEC)?;
     assert!(
         leader_counts(cluster).iter().sum::<usize>() == 10_000
-            && cluster.clients.counts.written > written + 10
+            && cluster.workload.clients.counts.written > written + 10
     );
     cluster.run_for(16 * SEC)?;
     assert!(

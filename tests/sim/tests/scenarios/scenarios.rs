@@ -6,8 +6,9 @@ use floe_core::seam::Input;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
 use floe_sim::checker::Violation;
-use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
+use floe_sim::cluster::Cluster;
 use floe_sim::plan::{FaultKind, RunPlan};
+use floe_sim::workload::FIRST_PROBE_CLIENT;
 use floe_sim::workload::client::{Call, ClientId, Clients};
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::{CallKind, Crash};
@@ -15,8 +16,8 @@ use floe_wal::WalSettings;
 
 /// Runs the workload until a total of `operations` operations have started.
 pub(crate) fn load(cluster: &mut Cluster, operations: u64) -> Result<(), Violation> {
-    let done = cluster.run_until(120 * SEC, |cluster| cluster.clients.counts.begun >= operations)?;
-    assert!(done, "only {:?} operations in two minutes", cluster.clients.counts);
+    let done = cluster.run_until(120 * SEC, |cluster| cluster.workload.clients.counts.begun >= operations)?;
+    assert!(done, "only {:?} operations in two minutes", cluster.workload.clients.counts);
     Ok(())
 }
 
@@ -52,7 +53,7 @@ fn run_without_faults_has_no_unknown_outcomes() {
         // Allow time for the first elections, so that no operation reaches its deadline.
         load(cluster, 1_000)?;
         heal_and_check(cluster)?;
-        let counts = cluster.clients.counts;
+        let counts = cluster.workload.clients.counts;
         assert!(counts.unknown == 0, "nothing went wrong, but outcomes are unknown: {counts:?}");
         assert!(counts.written > 300 && counts.read > 300, "{counts:?}");
         Ok(())
@@ -78,12 +79,12 @@ fn is_served(
     call: impl FnOnce(&mut Clients, Nanos, ClientId) -> Call,
 ) -> Result<bool, Violation> {
     let now = cluster.now();
-    let before = cluster.clients.counts;
+    let before = cluster.workload.clients.counts;
     let client = FIRST_PROBE_CLIENT + 50_000 + before.begun as ClientId;
-    let call = call(&mut cluster.clients, now, client);
+    let call = call(&mut cluster.workload.clients, now, client);
     cluster.submit(client, node, call);
-    assert!(cluster.run_until(10 * SEC, |cluster| !cluster.clients.is_waiting(client))?);
-    let after = cluster.clients.counts;
+    assert!(cluster.run_until(10 * SEC, |cluster| !cluster.workload.clients.is_waiting(client))?);
+    let after = cluster.workload.clients.counts;
     Ok(after.read + after.written > before.read + before.written)
 }
 
@@ -94,22 +95,21 @@ fn isolated_leader_serves_no_stale_read() {
     let scenario = |cluster: &mut Cluster| {
         cluster.wait_until_started()?;
         cluster.require_new_writes()?;
-        let shard = cluster.clients.shard_of(0);
+        let shard = cluster.workload.clients.shard_of(0);
         let get = |clients: &mut Clients, now, id| clients.get(now, id, 0);
-        let old = cluster.leader(shard).unwrap();
+        let old = cluster.world.leader(shard).unwrap();
         assert!(is_served(cluster, old, get)?);
-        cluster.isolate(old, 600 * SEC);
+        cluster.world.isolate(old, 600 * SEC);
         let until = cluster.now() + 60 * SEC;
         while is_served(cluster, old, get)? {
-            let next = cluster.leader(shard).filter(|&next| next != old);
+            let next = cluster.world.leader(shard).filter(|&next| next != old);
             assert!(next.is_none() && cluster.now() < until, "{old} still serves reads, and {next:?} leads");
             cluster.run_for(MS)?;
         }
-        assert!(
-            cluster
-                .run_until(60 * SEC, |cluster| cluster.leader(shard).is_some_and(|leader| leader != old))?
-        );
-        let next = cluster.leader(shard).unwrap();
+        assert!(cluster.run_until(60 * SEC, |cluster| {
+            cluster.world.leader(shard).is_some_and(|leader| leader != old)
+        })?);
+        let next = cluster.world.leader(shard).unwrap();
         assert!(is_served(cluster, next, |clients, now, id| clients.put(now, id, 0))?);
         assert!(!is_served(cluster, old, get)?, "{old} has served a read after {next} wrote");
         heal_and_check(cluster).map(drop)
@@ -125,11 +125,11 @@ fn isolated_leader_serves_no_stale_read() {
 fn writes_resume_within_two_election_timeouts_after_a_leader_crashes() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
         cluster.crash_node(leader, Crash::Process, 60 * SEC);
         let recovery_ns = cluster.require_new_writes()?;
-        let bound = 2 * cluster.plan.election_timeout_ns();
+        let bound = 2 * cluster.world.plan.election_timeout_ns();
         assert!(recovery_ns <= bound, "{recovery_ns} ns, at most {bound}");
         heal_and_check(cluster).map(|_| ())
     });
@@ -141,9 +141,9 @@ fn writes_resume_within_two_election_timeouts_after_a_leader_crashes() {
 fn silently_dead_connection_is_replaced() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
-        cluster.blackhole(leader, (leader + 1) % 3);
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
+        cluster.world.blackhole(leader, (leader + 1) % 3);
         heal_and_check(cluster).map(|_| ())
     });
 }
@@ -162,10 +162,10 @@ fn large_values_on_a_slow_network_cause_no_election() {
     };
     on_plans(plan, |cluster| {
         load(cluster, 20)?;
-        let elections = cluster.safety.elections;
+        let elections = cluster.checkers.safety.elections;
         load(cluster, 100)?;
-        assert_eq!(cluster.safety.elections, elections, "leaders were elected");
-        let counts = cluster.clients.counts;
+        assert_eq!(cluster.checkers.safety.elections, elections, "leaders were elected");
+        let counts = cluster.workload.clients.counts;
         assert!(counts.written > 20, "{counts:?}");
         heal_and_check(cluster).map(|_| ())
     });
@@ -176,12 +176,12 @@ fn large_values_on_a_slow_network_cause_no_election() {
 fn stuck_disk_closes_no_connection() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
-        let before = cluster.network.connections_made();
-        cluster.slow_disk(leader, 500_000, 10 * SEC);
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
+        let before = cluster.world.network.connections_made();
+        cluster.world.slow_disk(leader, 500_000, 10 * SEC);
         cluster.run_for(10 * SEC)?;
-        assert_eq!(cluster.network.connections_made(), before, "connections were replaced");
+        assert_eq!(cluster.world.network.connections_made(), before, "connections were replaced");
         heal_and_check(cluster).map(|_| ())
     });
 }
@@ -192,19 +192,22 @@ fn stuck_disk_closes_no_connection() {
 fn writes_continue_while_the_leaders_disk_is_stuck() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
-        cluster.slow_disk(leader, 50_000, SEC);
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
+        cluster.world.slow_disk(leader, 50_000, SEC);
         let stalled_at = cluster.now();
-        let bound = 3 * cluster.plan.election_timeout_ns();
+        let bound = 3 * cluster.world.plan.election_timeout_ns();
         // Wait for the stuck leader to step down, because any write that it accepted would wait for its disk.
         cluster.run_until(bound, |cluster| {
-            cluster.multis().all(|(node, multi)| node.id != NodeId(leader as u64 + 1) || multi.leaders() == 0)
+            cluster
+                .world
+                .multis()
+                .all(|(node, multi)| node.id != NodeId(leader as u64 + 1) || multi.leaders() == 0)
         })?;
         cluster.require_new_writes()?;
         let recovery_ns = cluster.now() - stalled_at;
         assert!(recovery_ns <= bound, "{recovery_ns} ns, at most {bound}");
-        let next = cluster.leader(shard);
+        let next = cluster.world.leader(shard);
         assert!(next.is_some_and(|next| next != leader), "{next:?} leads after {leader}");
         heal_and_check(cluster).map(|_| ())
     });
@@ -215,12 +218,12 @@ fn writes_continue_while_the_leaders_disk_is_stuck() {
 fn slow_but_responsive_disk_causes_no_election() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
-        let elections = cluster.safety.elections;
-        cluster.slow_disk(leader, 1_000, 5 * SEC);
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
+        let elections = cluster.checkers.safety.elections;
+        cluster.world.slow_disk(leader, 1_000, 5 * SEC);
         cluster.run_for(5 * SEC)?;
-        assert_eq!(cluster.safety.elections, elections, "leaders were elected");
+        assert_eq!(cluster.checkers.safety.elections, elections, "leaders were elected");
         heal_and_check(cluster).map(|_| ())
     });
 }
@@ -229,11 +232,11 @@ fn slow_but_responsive_disk_causes_no_election() {
 fn leader_that_cannot_send_is_replaced() {
     on_seeds(3, |cluster| {
         load(cluster, 100)?;
-        let shard = cluster.shards[0].shard;
-        let leader = cluster.leader(shard).expect("the shard has a leader");
-        cluster.mute(leader, 10 * SEC);
+        let shard = cluster.world.shards[0].shard;
+        let leader = cluster.world.leader(shard).expect("the shard has a leader");
+        cluster.world.mute(leader, 10 * SEC);
         cluster.run_for(5 * SEC)?;
-        let next = cluster.leader(shard);
+        let next = cluster.world.leader(shard);
         assert!(next.is_some_and(|next| next != leader), "{next:?} leads after {leader}");
         heal_and_check(cluster).map(|_| ())
     });
@@ -245,9 +248,9 @@ fn restart_with_another_core_count_loses_nothing() {
         let restarts = [(0, 1), (1, 3), (2, 1), (0, 3)];
         for (step, (node, cores)) in (1..).zip(restarts) {
             load(cluster, 200 * step)?;
-            cluster.set_cores(node, cores);
+            cluster.world.set_cores(node, cores);
             match step % 2 {
-                0 => cluster.restart_cleanly(node, 10 * MS),
+                0 => cluster.world.restart_cleanly(node, 10 * MS),
                 _ => cluster.crash_node(node, Crash::Power, 10 * MS),
             }
             cluster.run_for(500 * MS)?;
@@ -263,13 +266,13 @@ fn starting_core_uses_the_core_count_of_each_peers_newest_process() {
     on_seeds(3, |cluster| {
         load(cluster, 100)?;
         cluster.crash_node(0, Crash::Process, 10 * MS);
-        cluster.slow_disk(0, 1_000, SEC);
-        cluster.run_until(SEC, |cluster| cluster.node(0).process.is_some())?;
+        cluster.world.slow_disk(0, 1_000, SEC);
+        cluster.run_until(SEC, |cluster| cluster.world.node(0).process.is_some())?;
         // Pretend that the previous processes of both peers had nine cores, and that their last connections close
         // only after this node has started.
         let deliver = |cluster: &mut Cluster, input: fn(CoreAddr) -> Input| {
             for peer in [2, 3].map(|node| CoreAddr { node: NodeId(node), core: 8 }) {
-                cluster.input(0, cluster.node(0).incarnation, 0, input(peer));
+                cluster.world.input(0, cluster.world.node(0).incarnation, 0, input(peer));
             }
         };
         deliver(cluster, |peer| Input::PeerUp {
@@ -279,7 +282,7 @@ fn starting_core_uses_the_core_count_of_each_peers_newest_process() {
         });
         cluster.wait_until_started()?;
         deliver(cluster, |peer| Input::PeerDown { peer });
-        load(cluster, cluster.clients.counts.begun + 100)?;
+        load(cluster, cluster.workload.clients.counts.begun + 100)?;
         heal_and_check(cluster).map(|_| ())
     });
 }
@@ -308,7 +311,7 @@ fn a_clean_shutdown_of_each_node_in_turn_loses_nothing() {
     on_seeds(3, |cluster| {
         for node in 0..3 {
             load(cluster, 200 * (node as u64 + 1))?;
-            cluster.restart_cleanly(node, 10 * MS);
+            cluster.world.restart_cleanly(node, 10 * MS);
             cluster.run_for(2 * SEC)?;
         }
         heal_and_check(cluster).map(|_| ())
@@ -329,15 +332,15 @@ fn clean_restarts_leave_no_unknown_outcome_and_leaders_rebalance() {
         |cluster| {
             load(cluster, 200)?;
             for restart in 0..6 {
-                cluster.restart_cleanly(restart % 3, 10 * MS);
+                cluster.world.restart_cleanly(restart % 3, 10 * MS);
                 cluster.run_for(2 * SEC)?;
                 cluster.wait_until_started()?;
             }
-            let counts = cluster.clients.counts;
+            let counts = cluster.workload.clients.counts;
             assert!(counts.unknown == 0 && counts.written > 1_000, "{counts:?}");
             cluster.run_for(20 * SEC)?;
-            let shards: Vec<_> = cluster.shards.iter().map(|shard| shard.shard).collect();
-            let leaders: Vec<_> = shards.into_iter().map(|shard| cluster.leader(shard)).collect();
+            let shards: Vec<_> = cluster.world.shards.iter().map(|shard| shard.shard).collect();
+            let leaders: Vec<_> = shards.into_iter().map(|shard| cluster.world.leader(shard)).collect();
             let led = [0, 1, 2].map(|node| leaders.iter().filter(|leader| **leader == Some(node)).count());
             // Each core balances only its own shards, so the totals may be off by one.
             assert!(led.iter().all(|led| (3..=5).contains(led)), "{led:?}");
@@ -350,9 +353,9 @@ fn clean_restarts_leave_no_unknown_outcome_and_leaders_rebalance() {
 fn leader_balancing_stops_on_nodes_with_different_core_counts() -> Result<(), Violation> {
     let mut cluster = Cluster::new(RunPlan { shards: 17, cores: vec![2, 3, 1], ..RunPlan::quiet(1, 3) });
     cluster.run_for(20 * SEC)?;
-    let before = cluster.safety.elections;
+    let before = cluster.checkers.safety.elections;
     cluster.run_for(5 * SEC)?;
-    assert_eq!(cluster.safety.elections, before);
+    assert_eq!(cluster.checkers.safety.elections, before);
     Ok(())
 }
 
@@ -380,15 +383,15 @@ fn full_disk_rejects_writes_and_recovers_without_a_restart() {
     };
     on_plans(plan, |cluster| {
         load(cluster, 100)?;
-        let processes = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.node(node).incarnation);
+        let processes = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.world.node(node).incarnation);
         let before_fault = processes(cluster);
         for node in 0..3 {
-            cluster.fill_disk(node, 600 * SEC);
+            cluster.world.fill_disk(node, 600 * SEC);
         }
         loop {
-            let before = cluster.clients.counts;
+            let before = cluster.workload.clients.counts;
             load(cluster, before.begun + 200)?;
-            let after = cluster.clients.counts;
+            let after = cluster.workload.clients.counts;
             if after.written == before.written {
                 assert!(
                     after.disk_full > before.disk_full && after.read > before.read,
@@ -409,13 +412,13 @@ fn nearly_full_disks_accept_deletes_and_reject_other_writes() {
     on_seeds(3, |cluster| {
         load(cluster, 200)?;
         for node in 0..3 {
-            cluster.report_low_disk_space(node, 600 * SEC);
+            cluster.world.report_low_disk_space(node, 600 * SEC);
         }
         // Let the writes that were already admitted finish.
         cluster.run_for(5 * SEC)?;
-        let before = cluster.clients.counts;
+        let before = cluster.workload.clients.counts;
         load(cluster, before.begun + 600)?;
-        let counts = cluster.clients.counts;
+        let counts = cluster.workload.clients.counts;
         let written = counts.written - before.written;
         let busy = counts.busy - before.busy;
         assert!(written > 0 && busy > written, "{written} written, {busy} busy");
@@ -429,16 +432,16 @@ fn incomplete_snapshots_are_removed_after_a_full_disk() {
     on_seeds(3, |cluster| {
         load(cluster, 300)?;
         for node in 0..3 {
-            cluster.fill_disk(node, 2 * SEC);
+            cluster.world.fill_disk(node, 2 * SEC);
         }
         load(cluster, 900)?;
         heal_and_check(cluster)?;
         cluster.run_for(2 * SEC)?;
         for node in 0..3 {
-            let files = cluster.node(node).disk.listing();
+            let files = cluster.world.node(node).disk.listing();
             let snapshots = files.iter().filter(|(path, _)| path.starts_with("dump/"));
             for (path, _) in snapshots.clone() {
-                let content = cluster.node(node).disk.content(path).expect("it is listed");
+                let content = cluster.world.node(node).disk.content(path).expect("it is listed");
                 assert!(floe_shard::open_dump(&content).is_ok(), "{path} is truncated");
             }
             let replicas = Vec::from_iter(snapshots.filter_map(|(path, _)| Some(path.rsplit_once("-g")?.0)));
@@ -454,7 +457,7 @@ fn node_with_corrupt_disk_names_the_file_and_stays_down_without_data_loss() {
     for kind in [FaultKind::BitRot, FaultKind::LostWrite, FaultKind::MisdirectedWrite] {
         on_seeds(3, |cluster| {
             load(cluster, 300)?;
-            let node = cluster.leader(cluster.shards[0].shard).expect("the shard has a leader");
+            let node = cluster.world.leader(cluster.world.shards[0].shard).expect("the shard has a leader");
             // Inject enough faults that at least one hits data that is still needed.
             for _ in 0..20 {
                 cluster.inject_fault_at(kind, node);
@@ -477,7 +480,7 @@ fn failed_disk_call_loses_no_data() {
             load(cluster, 100)?;
             for (step, kind) in (1..).zip(CallKind::ALL) {
                 let node = step as usize % 3;
-                cluster.fail_disk_call(node, kind, nth);
+                cluster.world.fail_disk_call(node, kind, nth);
                 load(cluster, 100 + 50 * step)?;
                 // Restart the node, because reads happen at startup. Most other calls are made while it is running.
                 cluster.crash_node(node, Crash::Process, 10 * MS);
@@ -500,7 +503,7 @@ fn overload_is_rejected_early_and_loses_nothing() {
             }
             load(cluster, 600)?;
             heal_and_check(cluster)?;
-            let counts = cluster.clients.counts;
+            let counts = cluster.workload.clients.counts;
             assert!(counts.burst >= 3 * 2 * 60 && counts.busy > 10, "{counts:?}");
             assert_eq!(counts.unknown, 0, "an admitted request has an unknown outcome: {counts:?}");
             Ok(())
@@ -517,8 +520,8 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
         let mut run = || {
             cluster.wait_until_started()?;
             cluster.require_new_writes()?;
-            let shard = cluster.clients.shard_of(0);
-            let leader = cluster.leader(shard).unwrap();
+            let shard = cluster.workload.clients.shard_of(0);
+            let leader = cluster.world.leader(shard).unwrap();
             let other = (leader + 1) % 3;
             for (client, answer) in [
                 (FIRST_PROBE_CLIENT + 1, Answer::Done),
@@ -527,12 +530,12 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
                 (FIRST_PROBE_CLIENT + 4, Answer::Rows { rows: Vec::new(), rest: Rest::More }),
             ] {
                 let now = cluster.now();
-                let before = cluster.clients.counts;
+                let before = cluster.workload.clients.counts;
                 let is_read = client > FIRST_PROBE_CLIENT + 2;
                 let call = if is_read {
-                    cluster.clients.get(now, client, 0)
+                    cluster.workload.clients.get(now, client, 0)
                 } else {
-                    cluster.clients.put(now, client, 0)
+                    cluster.workload.clients.put(now, client, 0)
                 };
                 cluster.submit(client, other, call);
                 // Forge a response for every id that the forwarded request might have. Those that match no request in
@@ -542,10 +545,10 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
                     numbers.map(|id| PeerMessage::Answer { id, answer: answer.clone() }).collect();
                 for _ in 0..5 {
                     cluster.run_for(10_000)?;
-                    cluster.forge(other, leader, shard, forged.clone());
+                    cluster.world.forge(other, leader, shard, forged.clone());
                 }
-                cluster.run_until(SEC, |cluster| !cluster.clients.is_waiting(client))?;
-                let after = cluster.clients.counts;
+                cluster.run_until(SEC, |cluster| !cluster.workload.clients.is_waiting(client))?;
+                let after = cluster.workload.clients.counts;
                 let unknown = after.unknown - before.unknown;
                 let refused = after.refused - before.refused;
                 assert_eq!((unknown, refused), (u64::from(!is_read), u64::from(is_read)), "{answer:?}");

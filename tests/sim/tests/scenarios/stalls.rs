@@ -5,9 +5,10 @@ use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_raft::Nanos;
 use floe_shard::{Liveness, NodeId};
 use floe_sim::checker::Violation;
-use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
+use floe_sim::cluster::Cluster;
 use floe_sim::inspection::support::OlderNodes;
 use floe_sim::plan::RunPlan;
+use floe_sim::workload::FIRST_PROBE_CLIENT;
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::Crash;
 
@@ -21,7 +22,7 @@ fn plan(seed: u64) -> RunPlan {
 }
 
 fn leader_counts(cluster: &Cluster) -> Vec<usize> {
-    cluster.multis().map(|(_, multi)| multi.leaders()).collect()
+    cluster.world.multis().map(|(_, multi)| multi.leaders()).collect()
 }
 
 fn await_balanced_leaders(cluster: &mut Cluster) -> Result<(), Violation> {
@@ -37,7 +38,7 @@ fn put_with_long_timeout(cluster: &mut Cluster, first: u32) {
     for node in 0..3 {
         let client = FIRST_PROBE_CLIENT + first + node;
         let now = cluster.now();
-        let mut call = cluster.clients.put(now, client, 30 * node);
+        let mut call = cluster.workload.clients.put(now, client, 30 * node);
         call.timeout_ns = 10 * SEC;
         cluster.submit(client, node as usize, call);
     }
@@ -48,15 +49,15 @@ fn stall_of_all_disks_causes_no_election_and_no_unknown_outcome() {
     on_plans(plan, |cluster| {
         load(cluster, 200)?;
         assert_eq!(leader_counts(cluster), [16; 3], "a new cluster starts balanced");
-        let elections = cluster.safety.elections;
+        let elections = cluster.checkers.safety.elections;
         for (first, duration_ns) in [(500, 350 * MS), (510, SEC), (520, 5 * SEC), (530, 7 * SEC)] {
             // Let the disks recover at slightly different times.
             for node in 0..3 {
-                cluster.stall_disk(node, duration_ns + node as Nanos * 30 * MS);
+                cluster.world.stall_disk(node, duration_ns + node as Nanos * 30 * MS);
             }
             put_with_long_timeout(cluster, first);
             cluster.run_for(duration_ns + SEC)?;
-            assert_eq!(cluster.safety.elections, elections, "after a stall of {duration_ns} ns");
+            assert_eq!(cluster.checkers.safety.elections, elections, "after a stall of {duration_ns} ns");
             assert_eq!(
                 [0, 1, 2].map(|node| cluster.outcome(FIRST_PROBE_CLIENT + first + node)),
                 [Some(true); 3]
@@ -70,7 +71,7 @@ fn stall_of_all_disks_causes_no_election_and_no_unknown_outcome() {
 fn node_with_stalled_disk_transfers_its_leaders_and_regains_them() {
     on_plans(plan, |cluster| {
         load(cluster, 200)?;
-        cluster.stall_disk(0, 3 * SEC);
+        cluster.world.stall_disk(0, 3 * SEC);
         put_with_long_timeout(cluster, 500);
         assert!(
             cluster.run_until(SEC, |cluster| leader_counts(cluster)[1..].iter().sum::<usize>() == 48)?,
@@ -100,7 +101,7 @@ fn leaders_rebalance_despite_repeated_short_partitions() {
         let all =
             Vec::from_iter(ids.iter().flat_map(|&from| ids.map(|to| (from, to))).filter(|(a, b)| a != b));
         for _ in 0..10 {
-            cluster.block(all.clone(), 160 * MS);
+            cluster.world.block(all.clone(), 160 * MS);
             cluster.run_for(3 * SEC)?;
         }
         assert!(
@@ -119,14 +120,17 @@ fn cluster_without_support_is_upgraded_node_by_node_under_load() {
     on_plans(plan, |cluster| {
         load(cluster, 200)?;
         for node in 0..3 {
-            cluster.restart_cleanly(node, MS);
+            cluster.world.restart_cleanly(node, MS);
             cluster.run_for(4 * SEC)?;
         }
         await_balanced_leaders(cluster)?;
         heal_and_check(cluster)?;
         let is_idle = |cluster: &mut Cluster| {
             let is_unlisted = |liveness: Liveness| (liveness.retrying, liveness.settling) == (0, 0);
-            cluster.multis().all(|(_, multi)| multi.quiet_replicas() == 48 && is_unlisted(multi.liveness()))
+            cluster
+                .world
+                .multis()
+                .all(|(_, multi)| multi.quiet_replicas() == 48 && is_unlisted(multi.liveness()))
         };
         assert!(cluster.run_until(2 * SEC, is_idle)?, "groups still send heartbeats");
         cluster.require_idle_leases()

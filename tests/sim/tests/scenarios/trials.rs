@@ -32,7 +32,7 @@ fn network_fault_ending_after_healing_does_not_disturb_a_trial() {
             load(cluster, 20)?;
             heal_and_check(cluster)?;
             cluster.end_fault(&Fault::Network);
-            assert_eq!(cluster.network.profile.chaos_ppm, 0);
+            assert_eq!(cluster.world.network.profile.chaos_ppm, 0);
             cluster.require_quiet()?;
             assert!(cluster.run_trial(Trial::DeafLeader)?);
             cluster.finish()
@@ -48,7 +48,7 @@ fn disk_faults_due_to_end_after_healing_do_not_disturb_a_trial() {
             load(cluster, 20)?;
             let end = cluster.now() + 10 * SEC;
             for node in (0..3).filter(|node| *node != still_stalled) {
-                cluster.stall_disk(node, 10 * SEC);
+                cluster.world.stall_disk(node, 10 * SEC);
             }
             heal_and_check(cluster)?;
             cluster.require_quiet()?;

@@ -2,10 +2,10 @@
 
 use crate::Options;
 use crate::runs::{Run, run_all};
-use floe_sim::cluster::RareEvents;
 use floe_sim::plan::{FaultKind, RunPlan};
 use floe_sim::record::coverage;
 use floe_sim::record::coverage::{Coverage, Role};
+use floe_sim::record::found::RareEvents;
 use floe_sim::run::{FAULTS_MIN, Report};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,8 +2,13 @@
 //! disagree about who the voters are.
 
 use super::FaultStage;
-use crate::cluster::{Cluster, index};
+use crate::fault::FaultInjector;
+use crate::fault::plot::isolate_pair;
+use crate::fault::wipe::Wipes;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
+use crate::workload::Workload;
+use crate::world::{World, index};
 use floe_raft::{Nanos, Raft};
 use floe_shard::{Descriptor, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 
@@ -47,114 +52,150 @@ fn member_change(node: NodeId, to: Seat) -> MemberChange {
     MemberChange { node, to }
 }
 
-impl Cluster {
-    /// Picks a shard that has this many voters, a learner if `needs_learner` is true, and only running members. Returns
-    /// its descriptor, its leader, and the other voters in random order.
-    fn pick_group(&mut self, voters: usize, needs_learner: bool) -> Option<(Descriptor, usize, Vec<usize>)> {
-        let mut shards: Vec<ShardId> = self.shards.iter().map(|descriptor| descriptor.shard).collect();
-        self.random.shuffle(&mut shards);
-        if self.may_corrupt_disks() {
-            return None;
-        }
-        let fits = |shard: &ShardId| {
-            let descriptor = self.descriptor(*shard);
-            let leader = self.leader(*shard)?;
-            let all = nodes_of(&descriptor, ReplicaRole::Voter);
-            let learners = nodes_of(&descriptor, ReplicaRole::Learner);
-            let runs = |node: &usize| self.nodes[*node].is_started() && self.raft_on(*node, *shard).is_some();
-            let fits = all.len() == voters
-                && all.contains(&leader)
-                && (!needs_learner || !learners.is_empty())
-                && all.iter().chain(&learners).all(runs)
-                && self.may_change_members(&descriptor);
-            fits.then(|| (descriptor, leader, all.into_iter().filter(|node| *node != leader).collect()))
-        };
-        let mut found: (Descriptor, usize, Vec<usize>) = shards.iter().find_map(fits)?;
-        self.random.shuffle(&mut found.2);
-        Some(found)
-    }
-
-    pub(super) fn begin_concurrent_changes(&mut self) -> Option<FaultStage> {
-        let (Descriptor { shard, .. }, first_leader, others) = self.pick_group(4, false)?;
-        let removed = others[0];
-        self.count_fault(FaultKind::ConcurrentMembershipChanges, first_leader);
-        self.isolate(first_leader, 8 * self.plan.election_timeout_ns());
-        self.request_membership_change(
-            first_leader,
-            shard,
-            vec![member_change(self.nodes[removed].id, Seat::Vacant)],
-            true,
-        );
-        Some(FaultStage::AwaitSecondLeader(ConcurrentMembershipChanges { shard, first_leader, removed }))
-    }
-
+impl FaultInjector {
     /// Called when a node has won an election. If a fault is waiting for that, partitions the new leader from one
     /// voter, and immediately asks it to remove the first leader.
-    pub(crate) fn maybe_request_competing_change(&mut self, node: usize) {
+    pub(crate) fn maybe_request_competing_change(
+        &mut self,
+        world: &mut World,
+        checkers: &ReplicaCheckers,
+        workload: &mut Workload,
+        node: usize,
+    ) {
         let Some(fault) = &self.multi_stage_fault else { return };
         let FaultStage::AwaitSecondLeader(ConcurrentMembershipChanges { shard, first_leader, removed }) =
             fault.stage
         else {
             return;
         };
-        if node == first_leader || !self.raft_on(node, shard).is_some_and(Raft::is_leader) {
+        if node == first_leader || !world.raft_on(node, shard).is_some_and(Raft::is_leader) {
             return;
         }
-        let mut uninformed_voter = nodes_of(&self.descriptor(shard), ReplicaRole::Voter);
+        let mut uninformed_voter = nodes_of(&world.descriptor(shard), ReplicaRole::Voter);
         uninformed_voter.retain(|voter| ![node, first_leader, removed].contains(voter));
         let Some(&uninformed_voter) = uninformed_voter.first() else { return };
-        let timeout = self.plan.election_timeout_ns();
-        self.part(node, uninformed_voter, 8 * timeout);
-        self.request_membership_change(
+        let timeout = world.plan.election_timeout_ns();
+        world.part(node, uninformed_voter, 8 * timeout);
+        workload.request_membership_change(
+            world,
+            checkers,
             node,
             shard,
-            vec![member_change(self.nodes[first_leader].id, Seat::Vacant)],
+            vec![member_change(world.nodes[first_leader].id, Seat::Vacant)],
             true,
         );
-        let at = self.now() + self.random.between(timeout / 2, timeout);
+        let at = world.now() + world.random.between(timeout / 2, timeout);
         self.multi_stage_fault.as_mut().expect("a fault is in progress").stage =
             FaultStage::AwaitReconnect(Reconnection { first_leader, uninformed_voter, at });
     }
+}
 
-    pub(super) fn reconnect_first_leader(&mut self, state: Reconnection) -> FaultStage {
-        if self.now() < state.at {
-            FaultStage::AwaitReconnect(state)
-        } else {
-            self.isolate_pair([state.first_leader, state.uninformed_voter], 5)
-        }
+/// Picks a shard that has this many voters, a learner if `needs_learner` is true, and only running members. Returns
+/// its descriptor, its leader, and the other voters in random order.
+fn pick_group(
+    world: &mut World,
+    wipes: &Wipes,
+    voters: usize,
+    needs_learner: bool,
+) -> Option<(Descriptor, usize, Vec<usize>)> {
+    let mut shards: Vec<ShardId> = world.shards.iter().map(|descriptor| descriptor.shard).collect();
+    world.random.shuffle(&mut shards);
+    if world.may_corrupt_disks() {
+        return None;
     }
+    let fits = |shard: &ShardId| {
+        let descriptor = world.descriptor(*shard);
+        let leader = world.leader(*shard)?;
+        let all = nodes_of(&descriptor, ReplicaRole::Voter);
+        let learners = nodes_of(&descriptor, ReplicaRole::Learner);
+        let runs = |node: &usize| world.nodes[*node].is_started() && world.raft_on(*node, *shard).is_some();
+        let fits = all.len() == voters
+            && all.contains(&leader)
+            && (!needs_learner || !learners.is_empty())
+            && all.iter().chain(&learners).all(runs)
+            && wipes.may_change_members(world, &descriptor);
+        fits.then(|| (descriptor, leader, all.into_iter().filter(|node| *node != leader).collect()))
+    };
+    let mut found: (Descriptor, usize, Vec<usize>) = shards.iter().find_map(fits)?;
+    world.random.shuffle(&mut found.2);
+    Some(found)
+}
 
-    pub(super) fn begin_replacing_replica(&mut self) -> Option<FaultStage> {
-        let (descriptor, leader, others) = self.pick_group(3, true)?;
-        let shard = descriptor.shard;
-        let isolated = others[0];
-        let replaced = others[1];
-        let learner = *nodes_of(&descriptor, ReplicaRole::Learner).first()?;
-        self.count_fault(FaultKind::ReplaceReplica, replaced);
-        self.isolate(isolated, 20 * self.plan.election_timeout_ns());
-        let id = |node: usize| self.nodes[node].id;
-        let changes =
-            vec![member_change(id(replaced), Seat::Vacant), member_change(id(learner), Seat::Voter)];
-        self.request_membership_change(leader, shard, changes, true);
-        Some(FaultStage::AwaitRemoval(ReplaceReplica { shard, isolated, replaced }))
+pub(super) fn begin_concurrent_changes(
+    world: &mut World,
+    checkers: &ReplicaCheckers,
+    workload: &mut Workload,
+    wipes: &Wipes,
+) -> Option<FaultStage> {
+    let (Descriptor { shard, .. }, first_leader, others) = pick_group(world, wipes, 4, false)?;
+    let removed = others[0];
+    world.count_fault(FaultKind::ConcurrentMembershipChanges, first_leader);
+    world.isolate(first_leader, 8 * world.plan.election_timeout_ns());
+    workload.request_membership_change(
+        world,
+        checkers,
+        first_leader,
+        shard,
+        vec![member_change(world.nodes[removed].id, Seat::Vacant)],
+        true,
+    );
+    Some(FaultStage::AwaitSecondLeader(ConcurrentMembershipChanges { shard, first_leader, removed }))
+}
+
+pub(super) fn reconnect_first_leader(world: &mut World, state: Reconnection) -> FaultStage {
+    if world.now() < state.at {
+        FaultStage::AwaitReconnect(state)
+    } else {
+        isolate_pair(world, [state.first_leader, state.uninformed_voter], 5)
     }
+}
 
-    pub(super) fn add_replica_again(&mut self, state: ReplaceReplica) -> FaultStage {
-        let ReplaceReplica { shard, replaced, .. } = state;
-        let id = self.nodes[replaced].id;
-        let is_member = self.descriptor(shard).replica_on(id).is_some();
-        if is_member || self.raft_on(replaced, shard).is_some() {
-            return FaultStage::AwaitRemoval(state);
-        }
-        let Some(leader) = self.leader(shard) else { return FaultStage::AwaitRemoval(state) };
-        self.request_membership_change(leader, shard, vec![member_change(id, Seat::Learner)], true);
-        FaultStage::AwaitNewReplica(state)
+pub(super) fn begin_replacing_replica(
+    world: &mut World,
+    checkers: &ReplicaCheckers,
+    workload: &mut Workload,
+    wipes: &Wipes,
+) -> Option<FaultStage> {
+    let (descriptor, leader, others) = pick_group(world, wipes, 3, true)?;
+    let shard = descriptor.shard;
+    let isolated = others[0];
+    let replaced = others[1];
+    let learner = *nodes_of(&descriptor, ReplicaRole::Learner).first()?;
+    world.count_fault(FaultKind::ReplaceReplica, replaced);
+    world.isolate(isolated, 20 * world.plan.election_timeout_ns());
+    let id = |node: usize| world.nodes[node].id;
+    let changes = vec![member_change(id(replaced), Seat::Vacant), member_change(id(learner), Seat::Voter)];
+    workload.request_membership_change(world, checkers, leader, shard, changes, true);
+    Some(FaultStage::AwaitRemoval(ReplaceReplica { shard, isolated, replaced }))
+}
+
+pub(super) fn add_replica_again(
+    world: &mut World,
+    checkers: &ReplicaCheckers,
+    workload: &mut Workload,
+    state: ReplaceReplica,
+) -> FaultStage {
+    let ReplaceReplica { shard, replaced, .. } = state;
+    let id = world.nodes[replaced].id;
+    let is_member = world.descriptor(shard).replica_on(id).is_some();
+    if is_member || world.raft_on(replaced, shard).is_some() {
+        return FaultStage::AwaitRemoval(state);
     }
+    let Some(leader) = world.leader(shard) else { return FaultStage::AwaitRemoval(state) };
+    workload.request_membership_change(
+        world,
+        checkers,
+        leader,
+        shard,
+        vec![member_change(id, Seat::Learner)],
+        true,
+    );
+    FaultStage::AwaitNewReplica(state)
+}
 
-    pub(super) fn connect_to_new_replica(&mut self, state: ReplaceReplica) -> FaultStage {
-        match self.raft_on(state.replaced, state.shard) {
-            Some(_) => self.isolate_pair([state.isolated, state.replaced], 5),
-            None => FaultStage::AwaitNewReplica(state),
-        }
+pub(super) fn connect_to_new_replica(world: &mut World, state: ReplaceReplica) -> FaultStage {
+    match world.raft_on(state.replaced, state.shard) {
+        Some(_) => isolate_pair(world, [state.isolated, state.replaced], 5),
+        None => FaultStage::AwaitNewReplica(state),
     }
 }

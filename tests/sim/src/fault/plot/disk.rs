@@ -2,10 +2,12 @@
 //! written.
 
 use super::FaultStage;
-use crate::cluster::{Cluster, Event};
 use crate::fault::Fault;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
+use crate::world::World;
 use crate::world::disk::Crash;
+use crate::world::event::Event;
 use floe_raft::{Index, Raft, Term};
 use floe_shard::ShardId;
 
@@ -24,50 +26,52 @@ pub(crate) struct OverwriteUnsyncedLog {
     durable: Index,
 }
 
-impl Cluster {
-    pub(super) fn begin_overwriting_unsynced_log(&mut self) -> Option<FaultStage> {
-        let shard = self.shards[self.random.index(self.shards.len())].shard;
-        let leader = self.leader(shard)?;
-        let term = self.raft_on(leader, shard)?.term();
-        self.count_fault(FaultKind::OverwriteUnsyncedLog, leader);
-        let timeout = self.plan.election_timeout_ns();
-        let slowness = CALL_TIMEOUTS * timeout / self.plan.disk.latency_ns.max(1);
-        self.slow_disk(leader, slowness.max(1), 4 * CALL_TIMEOUTS * timeout);
-        self.isolate(leader, 4 * CALL_TIMEOUTS * timeout);
-        Some(FaultStage::AwaitSuccessor(OverwriteUnsyncedLog { shard, leader, term, durable: 0 }))
-    }
+pub(super) fn begin_overwriting_unsynced_log(world: &mut World) -> Option<FaultStage> {
+    let shard = world.shards[world.random.index(world.shards.len())].shard;
+    let leader = world.leader(shard)?;
+    let term = world.raft_on(leader, shard)?.term();
+    world.count_fault(FaultKind::OverwriteUnsyncedLog, leader);
+    let timeout = world.plan.election_timeout_ns();
+    let slowness = CALL_TIMEOUTS * timeout / world.plan.disk.latency_ns.max(1);
+    world.slow_disk(leader, slowness.max(1), 4 * CALL_TIMEOUTS * timeout);
+    world.isolate(leader, 4 * CALL_TIMEOUTS * timeout);
+    Some(FaultStage::AwaitSuccessor(OverwriteUnsyncedLog { shard, leader, term, durable: 0 }))
+}
 
-    pub(super) fn reconnect_old_leader(&mut self, state: OverwriteUnsyncedLog) -> FaultStage {
-        let successor = self.leader(state.shard).filter(|leader| *leader != state.leader);
-        let term = successor.and_then(|node| Some(self.raft_on(node, state.shard)?.term()));
-        match term {
-            Some(term) if term > state.term => {
-                let now = self.now();
-                self.network.open_all(now);
-                self.pump_network();
-                FaultStage::AwaitOverwrite(OverwriteUnsyncedLog { term, ..state })
-            }
-            _ => FaultStage::AwaitSuccessor(state),
+pub(super) fn reconnect_old_leader(world: &mut World, state: OverwriteUnsyncedLog) -> FaultStage {
+    let successor = world.leader(state.shard).filter(|leader| *leader != state.leader);
+    let term = successor.and_then(|node| Some(world.raft_on(node, state.shard)?.term()));
+    match term {
+        Some(term) if term > state.term => {
+            let now = world.now();
+            world.network.open_all(now);
+            world.pump_network();
+            FaultStage::AwaitOverwrite(OverwriteUnsyncedLog { term, ..state })
         }
+        _ => FaultStage::AwaitSuccessor(state),
     }
+}
 
-    pub(super) fn await_log_overwrite(&mut self, state: OverwriteUnsyncedLog) -> FaultStage {
-        match self.raft_on(state.leader, state.shard) {
-            Some(raft) if raft.last_mark().term >= state.term => {
-                FaultStage::AwaitDurableIndex(OverwriteUnsyncedLog { durable: raft.durable(), ..state })
-            }
-            _ => FaultStage::AwaitOverwrite(state),
+pub(super) fn await_log_overwrite(world: &World, state: OverwriteUnsyncedLog) -> FaultStage {
+    match world.raft_on(state.leader, state.shard) {
+        Some(raft) if raft.last_mark().term >= state.term => {
+            FaultStage::AwaitDurableIndex(OverwriteUnsyncedLog { durable: raft.durable(), ..state })
         }
+        _ => FaultStage::AwaitOverwrite(state),
     }
+}
 
-    pub(super) fn cut_power_once_durable(&mut self, state: OverwriteUnsyncedLog) -> Option<FaultStage> {
-        let durable = self.raft_on(state.leader, state.shard).map(Raft::durable);
-        if durable.is_some_and(|durable| durable <= state.durable) {
-            return Some(FaultStage::AwaitDurableIndex(state));
-        }
-        let downtime_ns = self.random.skewed(2 * self.plan.fault_for_ns);
-        self.crash_node(state.leader, Crash::Power, downtime_ns);
-        self.queue.after(0, Event::EndFault(Fault::Disk(state.leader)));
-        None
+pub(super) fn cut_power_once_durable(
+    world: &mut World,
+    checkers: &mut ReplicaCheckers,
+    state: OverwriteUnsyncedLog,
+) -> Option<FaultStage> {
+    let durable = world.raft_on(state.leader, state.shard).map(Raft::durable);
+    if durable.is_some_and(|durable| durable <= state.durable) {
+        return Some(FaultStage::AwaitDurableIndex(state));
     }
+    let downtime_ns = world.random.skewed(2 * world.plan.fault_for_ns);
+    world.crash_node(checkers, state.leader, Crash::Power, downtime_ns);
+    world.queue.after(0, Event::EndFault(Fault::Disk(state.leader)));
+    None
 }

@@ -6,13 +6,12 @@
 //! history's next state. A shard that turns out to be frozen gets no `Release`. Its rows become the next state
 //! when its forced quorum has raised its versions, which is before its left neighbour can absorb it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::operator::disaster::Disaster;
+use crate::world::World;
 use floe_core::placement::recovery::StoredPlan;
 use floe_shard::ownership::{RecoveryOrder, Service};
 use floe_shard::{ShardId, StateView};
-
-use crate::cluster::Cluster;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The shards that recoveries are rolling back.
 #[derive(Default)]
@@ -44,20 +43,20 @@ impl Rollbacks {
             }
         }
     }
-
-    pub(crate) fn is_rolling_back(&self, shard: ShardId) -> bool {
-        self.held.contains(&shard)
-    }
 }
 
-impl Cluster {
+impl Disaster {
+    pub(crate) fn is_rolling_back(&self, shard: ShardId) -> bool {
+        self.rollbacks.held.contains(&shard)
+    }
+
     /// Returns the starting version and the rows of each shard that this node is the first to serve after its
     /// `Release`, and of each frozen shard whose versions it has just raised.
-    pub(crate) fn take_released(&mut self, node: usize) -> Vec<(u64, StateView)> {
+    pub(crate) fn take_released(&mut self, world: &World, node: usize) -> Vec<(u64, StateView)> {
         let mut released = Vec::new();
-        let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
+        let cores = world.nodes[node].process.iter().flat_map(|process| &process.cores);
         for multi in cores.filter_map(|core| core.worker.multi()) {
-            let Rollbacks { held, releases, floors } = &mut self.disaster.rollbacks;
+            let Rollbacks { held, releases, floors } = &mut self.rollbacks;
             floors.retain(|&shard, &mut floor| {
                 let is_raised =
                     multi.service(shard) == Some(Service::Frozen) && multi.version(shard) >= Some(floor);

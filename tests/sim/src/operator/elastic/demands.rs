@@ -4,7 +4,10 @@
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
+use crate::fault::spoil::restore_lost_majorities;
+use crate::operator::elastic::{Elastic, active_nodes};
 use crate::plan::MetaShardMode;
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use floe_core::placement::MemberState;
 use floe_raft::Nanos;
@@ -16,18 +19,55 @@ const POLL_INTERVAL_NS: Nanos = 100 * MS;
 /// arrive.
 const SETTLED_CHECKS_MIN: u32 = 8;
 
+impl Elastic {
+    /// Describes something that has not settled yet, if there is anything.
+    fn find_unsettled(&self, world: &World) -> Option<String> {
+        let active = active_nodes(world);
+        let misplaced = world.shard_ids().find(|&shard| {
+            let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { world.plan.voters };
+            let places =
+                world.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
+            let found = world.multis().filter(|(_, multi)| multi.raft(shard).is_some()).count();
+            (places.len(), found) != (wanted, wanted)
+                || places
+                    .iter()
+                    .any(|place| place.role != ReplicaRole::Voter || !active.contains(&place.node.0))
+        });
+        let mut records = world.registry.iter().flat_map(|registry| &registry.nodes);
+        let unsettled = world.nodes.iter().filter(|node| !node.is_condemned).find_map(|node| {
+            let status = node
+                .cluster_state()
+                .and_then(|cluster_state| cluster_state.status(node.clock.local(world.now())));
+            status
+                .as_ref()
+                .is_none_or(|status| !status.is_settled)
+                .then(|| format!("{} reports {status:?}", node.id))
+        });
+        match misplaced {
+            Some(shard) => {
+                Some(format!("{shard} has the wrong replicas:\n{}\n{unsettled:?}", world.describe(shard)))
+            }
+            None if self.is_joining => Some("a join has not finished".into()),
+            None if records.any(|record| record.state == MemberState::Draining) => {
+                Some("a drain has not finished".into())
+            }
+            None => unsettled.or_else(|| world.find_wrong_address()),
+        }
+    }
+}
+
 impl Cluster {
     /// Adds nodes until there are enough, and waits until the cluster has settled.
     ///
     /// # Errors
     /// Returns a violation that describes what is still unfinished after a minute.
     pub fn require_settled(&mut self) -> Result<(), Violation> {
-        if self.plan.meta != MetaShardMode::Elastic {
+        if self.world.plan.meta != MetaShardMode::Elastic {
             self.require_readmissions()?;
             return self.require_splits_finished();
         }
-        for node in self.damaged.clone() {
-            self.retire_node(node, "its directory is lost".into());
+        for node in self.world.damaged.clone() {
+            self.world.retire_node(node, "its directory is lost".into());
         }
         self.require_splits_finished()?;
         let end = self.now() + TIMEOUT_NS;
@@ -37,60 +77,24 @@ impl Cluster {
             // therefore adds enough nodes to outweigh the lost ones.
             let is_overdue = self.now() > end - TIMEOUT_NS / 2;
             let lost =
-                if is_overdue { self.nodes.iter().filter(|node| node.is_condemned).count() } else { 0 };
-            if self.elastic.registry.is_some() && self.active_nodes().len() < self.plan.voters.max(2 * lost) {
+                if is_overdue { self.world.nodes.iter().filter(|node| node.is_condemned).count() } else { 0 };
+            if self.world.registry.is_some()
+                && active_nodes(&self.world).len() < self.world.plan.voters.max(2 * lost)
+            {
                 self.join();
             }
             if is_overdue {
-                self.restore_lost_majorities();
+                restore_lost_majorities(&mut self.world, &mut self.checkers);
             }
             self.run_for(POLL_INTERVAL_NS)?;
-            settled_checks = match self.find_unsettled() {
+            settled_checks = match self.elastic.find_unsettled(&self.world) {
                 None => settled_checks + 1,
                 Some(problem) if self.now() >= end => {
-                    return Err(Violation::new(
-                        "liveness",
-                        format!("{problem}\n{:?}", self.elastic.registry),
-                    ));
+                    return Err(Violation::new("liveness", format!("{problem}\n{:?}", self.world.registry)));
                 }
                 Some(_) => 0,
             };
         }
         self.wait_until_started()
-    }
-
-    /// Describes something that has not settled yet, if there is anything.
-    fn find_unsettled(&self) -> Option<String> {
-        let active = self.active_nodes();
-        let misplaced = self.shard_ids().find(|&shard| {
-            let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { self.plan.voters };
-            let places =
-                self.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
-            let found = self.multis().filter(|(_, multi)| multi.raft(shard).is_some()).count();
-            (places.len(), found) != (wanted, wanted)
-                || places
-                    .iter()
-                    .any(|place| place.role != ReplicaRole::Voter || !active.contains(&place.node.0))
-        });
-        let mut records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
-        let unsettled = self.nodes.iter().filter(|node| !node.is_condemned).find_map(|node| {
-            let status = node
-                .cluster_state()
-                .and_then(|cluster_state| cluster_state.status(node.clock.local(self.now())));
-            status
-                .as_ref()
-                .is_none_or(|status| !status.is_settled)
-                .then(|| format!("{} reports {status:?}", node.id))
-        });
-        match misplaced {
-            Some(shard) => {
-                Some(format!("{shard} has the wrong replicas:\n{}\n{unsettled:?}", self.describe(shard)))
-            }
-            None if self.elastic.is_joining => Some("a join has not finished".into()),
-            None if records.any(|record| record.state == MemberState::Draining) => {
-                Some("a drain has not finished".into())
-            }
-            None => unsettled.or_else(|| self.find_wrong_address()),
-        }
     }
 }

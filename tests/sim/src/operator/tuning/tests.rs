@@ -2,6 +2,7 @@
 //! run.
 
 use super::*;
+use crate::cluster::Cluster;
 use crate::plan::RunPlan;
 use crate::world::disk::Crash;
 use floe_raft::{Nanos, Raft};
@@ -17,7 +18,7 @@ fn start_cluster() -> (Cluster, usize, [usize; 2]) {
     plan.load.clients = 64;
     let mut cluster = Cluster::new(plan);
     cluster.run_for(2 * SEC).unwrap();
-    let leader = cluster.leader(SHARD).unwrap();
+    let leader = cluster.world.leader(SHARD).unwrap();
     (cluster, leader, [(leader + 1) % 3, (leader + 2) % 3])
 }
 
@@ -28,11 +29,11 @@ fn raise_timeouts(tuning: &mut CoreTuning) {
 }
 
 fn raft(cluster: &Cluster, node: usize) -> &Raft {
-    cluster.nodes[node].process.as_ref().unwrap().cores[0].worker.multi().unwrap().raft(SHARD).unwrap()
+    cluster.world.nodes[node].process.as_ref().unwrap().cores[0].worker.multi().unwrap().raft(SHARD).unwrap()
 }
 
 fn lease_left(cluster: &Cluster, node: usize) -> Nanos {
-    raft(cluster, node).lease().unwrap().until - cluster.nodes[node].clock.local(cluster.now())
+    raft(cluster, node).lease().unwrap().until - cluster.world.nodes[node].clock.local(cluster.now())
 }
 
 /// The followers grant a 5 s lease, and then lower their timeouts and restart. They must not elect a new leader
@@ -41,13 +42,13 @@ fn lease_left(cluster: &Cluster, node: usize) -> Nanos {
 fn lease_promise_survives_lower_timeouts_and_a_restart() {
     let (mut cluster, leader, followers) = start_cluster();
     for node in 0..3 {
-        cluster.tune(node, raise_timeouts);
+        cluster.world.tune(node, raise_timeouts);
     }
     cluster.run_for(SEC).unwrap();
     assert!(lease_left(&cluster, leader) > 4 * SEC);
-    cluster.isolate(leader, 60 * SEC);
+    cluster.world.isolate(leader, 60 * SEC);
     for node in followers {
-        cluster.tune(node, |_| {});
+        cluster.world.tune(node, |_| {});
     }
     cluster.run_for(SEC).unwrap();
     for node in followers {
@@ -64,8 +65,8 @@ fn lease_promise_survives_lower_timeouts_and_a_restart() {
 fn longer_promise_is_given_only_once_it_is_durable() {
     let (mut cluster, leader, followers) = start_cluster();
     for node in followers {
-        cluster.nodes[node].disk.profile.stuck = true;
-        cluster.tune(node, raise_timeouts);
+        cluster.world.nodes[node].disk.profile.stuck = true;
+        cluster.world.tune(node, raise_timeouts);
     }
     cluster.run_for(SEC).unwrap();
     assert!(lease_left(&cluster, leader) < 150 * MS);
@@ -80,29 +81,29 @@ fn changing_timeouts_on_all_nodes_causes_no_election() {
     let term = raft(&cluster, leader).term();
     for _ in 0..5 {
         for node in 0..3 {
-            cluster.tune(node, |tuning| {
+            cluster.world.tune(node, |tuning| {
                 raise_timeouts(tuning);
                 tuning.shard.raft.heartbeat_interval_ns = 2 * SEC;
             });
         }
         cluster.run_for(9 * SEC).unwrap();
         for node in 0..3 {
-            cluster.tune(node, |_| {});
+            cluster.world.tune(node, |_| {});
         }
         cluster.run_for(7 * SEC).unwrap();
     }
-    assert_eq!((cluster.leader(SHARD), raft(&cluster, leader).term()), (Some(leader), term));
+    assert_eq!((cluster.world.leader(SHARD), raft(&cluster, leader).term()), (Some(leader), term));
 }
 
 #[test]
 fn wal_obeys_a_changed_frame_limit_and_recovers_under_another() {
     for frames in [1, 9] {
         let (mut cluster, leader, _) = start_cluster();
-        cluster.tune(leader, |tuning| tuning.wal.frames_in_flight = frames);
-        cluster.nodes[leader].disk.profile.stuck = true;
+        cluster.world.tune(leader, |tuning| tuning.wal.frames_in_flight = frames);
+        cluster.world.nodes[leader].disk.profile.stuck = true;
         cluster.start_clients();
         cluster.run_for(100 * MS).unwrap();
-        assert_eq!(cluster.nodes[leader].disk.in_flight().len(), frames as usize);
+        assert_eq!(cluster.world.nodes[leader].disk.in_flight().len(), frames as usize);
         cluster.power_cut_all(MS);
         cluster.heal();
         cluster.wait_until_started().unwrap();

@@ -3,9 +3,11 @@
 
 use super::ClientPort;
 use crate::checker::Violation;
-use crate::cluster::{Cluster, index};
+use crate::cluster::Cluster;
+use crate::workload::transactions::Transactions;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::Crash;
+use crate::world::{World, index};
 use floe_core::op::{HeldView, HolderRequest, Op, Reply};
 use floe_shard::{KeyRange, NodeId};
 use std::collections::BTreeSet;
@@ -85,10 +87,22 @@ async fn across_a_power_failure(port: Arc<dyn ClientPort>) {
     backup.end().await;
 }
 
+impl Transactions {
+    /// Drops the checkpoints that interrupted backups have left. A node would otherwise keep them for an hour.
+    pub(crate) fn drop_checkpoints(&self, world: &World) {
+        let backups = self.harness.as_ref().map_or(0, |harness| harness.checkers().backups);
+        for process in world.nodes.iter().filter_map(|node| node.process.as_ref()) {
+            for backup in 1..=backups {
+                process.cells.views.checkpoints.release(backup, None);
+            }
+        }
+    }
+}
+
 impl Cluster {
     pub(super) fn require_durable_backup(&mut self) -> Result<(), Violation> {
         let Some(harness) = self.transactions.harness.clone() else { return Ok(()) };
-        self.drop_checkpoints();
+        self.transactions.drop_checkpoints(&self.world);
         self.spawn_operation(|port| across_a_power_failure(port), |_| {});
         self.run_until(10 * SEC, |cluster| {
             cluster.transactions.in_flight == 0 || harness.checkers().holder_to_crash.is_some()
@@ -98,15 +112,5 @@ impl Cluster {
             self.crash_node(index(holder), Crash::Power, 10 * MS);
         }
         self.require_no_locks()
-    }
-
-    /// Drops the checkpoints that interrupted backups have left. A node would otherwise keep them for an hour.
-    pub(crate) fn drop_checkpoints(&self) {
-        let backups = self.transactions.harness.as_ref().map_or(0, |harness| harness.checkers().backups);
-        for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            for backup in 1..=backups {
-                process.cells.views.checkpoints.release(backup, None);
-            }
-        }
     }
 }

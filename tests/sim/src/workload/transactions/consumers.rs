@@ -6,7 +6,9 @@ use super::workload::point_read;
 use crate::checker::Violation;
 use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, lowest_version};
-use crate::cluster::{Cluster, Traffic};
+use crate::cluster::Cluster;
+use crate::workload::Traffic;
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::node::Node;
 use floe_core::error::ReadError;
@@ -21,25 +23,14 @@ use std::task::Poll;
 pub(super) const CONSUMERS: usize = 3;
 
 impl Cluster {
-    /// Tells the gap checker which changes a node's replicas have forgotten.
-    pub(super) fn observe_gap_causes(&self, node: usize, causes: &mut GapCauses) {
-        let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return };
-        causes.has_recovery = self.disaster.has_begun;
-        for (core, state) in (0..).zip(&process.cores) {
-            if let Some(multi) = state.worker.multi() {
-                causes.observe(CoreAddr { node: *id, core }, *incarnation, multi, state.worker.turned());
-            }
-        }
-    }
-
     /// Begins a consumer's next stream. The last one comes after healing, and has to catch up.
     pub(super) fn consume(&mut self, consumer: usize) {
-        if self.disaster.awaits_recovery {
+        if self.world.disaster_phase.awaits_recovery {
             return;
         }
-        let is_last = self.traffic != Traffic::Load;
-        let longest = *self.random.pick(&[10 * MS, SEC]);
-        let pause = MS + self.random.below(longest);
+        let is_last = self.workload.traffic != Traffic::Load;
+        let longest = *self.world.random.pick(&[10 * MS, SEC]);
+        let pause = MS + self.world.random.below(longest);
         let harness = self.transactions.harness.clone().expect("the run has transactions");
         self.spawn_operation(
             move |port| async move {
@@ -56,6 +47,17 @@ impl Cluster {
                 }
             },
         );
+    }
+}
+
+/// Tells the gap checker which changes a node's replicas have forgotten.
+pub(super) fn observe_gap_causes(world: &World, node: usize, causes: &mut GapCauses) {
+    let Node { id, incarnation, process: Some(process), .. } = &world.nodes[node] else { return };
+    causes.has_recovery = world.disaster_phase.has_begun;
+    for (core, state) in (0..).zip(&process.cores) {
+        if let Some(multi) = state.worker.multi() {
+            causes.observe(CoreAddr { node: *id, core }, *incarnation, multi, state.worker.turned());
+        }
     }
 }
 

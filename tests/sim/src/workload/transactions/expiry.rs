@@ -3,9 +3,12 @@
 
 use super::port::{SimPort, TransactionHarness};
 use crate::checker::Violation;
-use crate::cluster::{Cluster, Traffic, index};
+use crate::cluster::Cluster;
 use crate::operator::elastic::OPERATOR;
+use crate::operator::splits::split_again;
+use crate::workload::Traffic;
 use crate::world::clock::{MS, SEC};
+use crate::world::{World, index};
 use bytes::Bytes;
 use floe_core::op::Op;
 use floe_core::placement::ttl::Rules;
@@ -54,36 +57,15 @@ impl TransactionHarness {
 }
 
 impl Cluster {
-    /// Asks once for the TTL rule to be set or removed, and ignores the outcome. The request names the version of
-    /// the rules that it expects: 0 to set the rule, and 1 to remove it.
-    fn request_ttl_rule(&mut self, ttl_ns: Option<Nanos>) {
-        let mut version = ttl_ns.is_none().into();
-        let span = KeyRange::prefix(PREFIX.into()).into();
-        // The disaster phase sets the rule again, also after each recovery of the meta shard, so look the version
-        // up.
-        if self.disaster.has_begun {
-            let survivors =
-                self.multis().filter(|(node, _)| !self.disaster.returned.contains(&index(node.id)));
-            let metas = survivors.filter_map(|(_, multi)| multi.view(ShardId::META));
-            let stored = metas.filter_map(|meta| Rules::decode(&meta.view.get(b"ttl/rules").ok()??.value));
-            let rules = stored.max_by_key(|rules| rules.version).unwrap_or_default();
-            if rules.all.is_empty() == ttl_ns.is_none() {
-                return;
-            }
-            version = rules.version;
-        }
-        self.send_to_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
-    }
-
     pub(super) fn rewrite_expiring_row(&mut self, key: Bytes) {
-        if self.traffic != Traffic::Load {
+        if self.workload.traffic != Traffic::Load {
             return;
         }
-        self.request_ttl_rule(Some(TTL_NS));
-        if self.random.percent(4) {
-            self.split_again(key.to_vec());
+        request_ttl_rule(&mut self.world, Some(TTL_NS));
+        if self.world.random.percent(4) {
+            split_again(&mut self.world, key.to_vec());
         }
-        let pause = TTL_NS + self.random.below(TTL_NS);
+        let pause = TTL_NS + self.world.random.below(TTL_NS);
         let next_key = key.clone();
         let put = move |port: Arc<SimPort>| async move {
             let route = port.routing_table().map().locate(&key).expect("the map covers every key").route();
@@ -104,25 +86,50 @@ impl Cluster {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} never expires")));
             }
-            let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
+            let mut states = self.world.nodes.iter().filter_map(|node| node.cluster_state());
             if self.now() + 20 * SEC > end
                 && states.all(|state| !state.cluster_version().has(ClusterFeature::Expiry))
             {
                 // A cluster that lost a founder right at its start gets its cluster version only once that node is
                 // drained.
-                let lost =
-                    self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
+                let lost = self
+                    .world
+                    .nodes
+                    .iter()
+                    .filter(|node| node.is_condemned)
+                    .map(|node| Change::Drain(node.id.0));
                 for drain in Vec::from_iter(lost) {
-                    self.request_change(drain);
+                    self.world.request_change(drain);
                 }
             }
-            self.request_ttl_rule(Some(TTL_NS));
+            request_ttl_rule(&mut self.world, Some(TTL_NS));
             self.run_for(200 * MS)?;
         }
         for _ in 0..5 {
-            self.request_ttl_rule(None);
+            request_ttl_rule(&mut self.world, None);
             self.run_for(200 * MS)?;
         }
         Ok(())
     }
+}
+
+/// Asks once for the TTL rule to be set or removed, and ignores the outcome. The request names the version of
+/// the rules that it expects: 0 to set the rule, and 1 to remove it.
+fn request_ttl_rule(world: &mut World, ttl_ns: Option<Nanos>) {
+    let mut version = ttl_ns.is_none().into();
+    let span = KeyRange::prefix(PREFIX.into()).into();
+    // The disaster phase sets the rule again, also after each recovery of the meta shard, so look the version
+    // up.
+    if world.disaster_phase.has_begun {
+        let survivors =
+            world.multis().filter(|(node, _)| !world.disaster_phase.returned.contains(&index(node.id)));
+        let metas = survivors.filter_map(|(_, multi)| multi.view(ShardId::META));
+        let stored = metas.filter_map(|meta| Rules::decode(&meta.view.get(b"ttl/rules").ok()??.value));
+        let rules = stored.max_by_key(|rules| rules.version).unwrap_or_default();
+        if rules.all.is_empty() == ttl_ns.is_none() {
+            return;
+        }
+        version = rules.version;
+    }
+    world.send_to_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
 }

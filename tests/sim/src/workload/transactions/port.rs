@@ -10,9 +10,11 @@
 use super::staging::{OneRoundCommits, RequestFate};
 use super::{Checkers, ClientPort, ClientState};
 use crate::checker::gaps::GapCauses;
-use crate::cluster::{Cluster, Traffic};
+use crate::cluster::Cluster;
 use crate::operator::elastic::OPERATOR;
 use crate::plan::RunPlan;
+use crate::workload::Traffic;
+use crate::workload::calls::send_copy;
 use crate::workload::client::Call;
 use crate::world::clock::{MS, SEC, US};
 use crate::world::machine::Machine;
@@ -97,9 +99,9 @@ impl TransactionHarness {
         let shared = &mut *self.lock();
         let now = cluster.now();
         shared.now = now;
-        shared.faults_enabled = cluster.faults_enabled;
+        shared.faults_enabled = cluster.world.faults_enabled;
         shared.node_times.clear();
-        let nodes = cluster.nodes.iter();
+        let nodes = cluster.world.nodes.iter();
         shared.node_times.extend(
             nodes.map(|node| node.process.as_ref().map(|_| (node.incarnation, node.clock.local(now)))),
         );
@@ -147,12 +149,12 @@ pub(super) struct SimPort {
 
 fn any_node(cluster: &mut Cluster) -> Option<usize> {
     let serves = |node: &usize| {
-        cluster.coordinator(*node).is_some()
-            && !cluster.disaster.returned.contains(node)
-            && !cluster.is_rejected(cluster.nodes[*node].id)
+        cluster.transactions.coordinator(&cluster.world, *node).is_some()
+            && !cluster.world.disaster_phase.returned.contains(node)
+            && !cluster.world.is_rejected(cluster.world.nodes[*node].id)
     };
-    let nodes = Vec::from_iter((0..cluster.nodes.len()).filter(serves));
-    (!nodes.is_empty()).then(|| *cluster.random.pick(&nodes))
+    let nodes = Vec::from_iter((0..cluster.world.nodes.len()).filter(serves));
+    (!nodes.is_empty()).then(|| *cluster.world.random.pick(&nodes))
 }
 
 /// Decides whether to hold back a `Commit` in the disaster phase. If so, its shard receives a late `CheckStatus`
@@ -163,16 +165,16 @@ fn maybe_delay_commit(
     node: usize,
     request: &Op,
 ) -> bool {
-    if cluster.disaster.has_begun
-        && cluster.traffic == Traffic::Load
+    if cluster.world.disaster_phase.has_begun
+        && cluster.workload.traffic == Traffic::Load
         && let Some(command) = request.command()
         && CommandHead::version_of(command) >= STEP_VERSION
         && let Some((_, payload)) = CommandHead::split(command)
         && let Some(TransactionStep::Commit { mut id, primary, others, .. }) =
             TransactionStep::decode(payload)
-        && let Some(sender) = cluster.coordinator(node)
+        && let Some(sender) = cluster.transactions.coordinator(&cluster.world, node)
         && !others.is_empty()
-        && cluster.random.percent(3)
+        && cluster.world.random.percent(3)
     {
         id.serial.1 -= 1;
         // Only the recovery of a record uses the route.
@@ -197,9 +199,9 @@ fn node_unavailable() -> Refusal {
 
 impl SimPort {
     pub(super) fn of_coordinator(harness: &TransactionHarness, cluster: &Cluster, node: usize) -> Self {
-        let cells = cluster.nodes[node].process.as_ref().expect("the node is running").cells.clone();
+        let cells = cluster.world.nodes[node].process.as_ref().expect("the node is running").cells.clone();
         let state = ClientState::default();
-        let cells_incarnation = cluster.nodes[node].incarnation;
+        let cells_incarnation = cluster.world.nodes[node].incarnation;
         let incarnation = Some(cells_incarnation);
         Self { harness: harness.clone(), cells, node, incarnation, cells_incarnation, lag_ns: 0, state }
     }
@@ -230,8 +232,12 @@ impl SimPort {
         let late_ns = if let RequestFate::Late(ns) = fate { ns } else { 0 };
         self.harness.after_network_delay(stalls, self.lag() + late_ns, move |cluster| {
             let node = match incarnation {
-                Some(incarnation) => cluster.nodes[node].process_of(incarnation).map(|_| node),
-                None if cluster.coordinator(node).is_some() && cluster.random.percent(70) => Some(node),
+                Some(incarnation) => cluster.world.nodes[node].process_of(incarnation).map(|_| node),
+                None if cluster.transactions.coordinator(&cluster.world, node).is_some()
+                    && cluster.world.random.percent(70) =>
+                {
+                    Some(node)
+                }
                 None => any_node(cluster),
             };
             arrive(cluster, node, deadline.saturating_sub(cluster.now()), slot);
@@ -257,8 +263,8 @@ impl ClientPort for SimPort {
 
     fn suggest_split(&self, key: Bytes) {
         self.harness.after(0, move |cluster| {
-            if cluster.faults_enabled && cluster.plan.splits {
-                cluster.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
+            if cluster.world.faults_enabled && cluster.world.plan.splits {
+                cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
             }
         });
     }
@@ -334,8 +340,9 @@ impl Port for SimPort {
             let number = cluster.transactions.next_number();
             cluster.transactions.awaited.insert(number, slot);
             let is_held = !stalls && maybe_delay_commit(cluster, &harness, node, &request);
-            let send =
-                move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, timeout_ns });
+            let send = move |cluster: &mut Cluster| {
+                send_copy(&mut cluster.world, number, node, Call { request, timeout_ns })
+            };
             if is_held { harness.after(COMMIT_DELAY_NS, send) } else { send(cluster) }
         })
     }
@@ -353,26 +360,32 @@ impl SimPort {
                 let harness = harness.clone();
                 slot = Slot::calling(Box::new(move |reply| harness.after(ns, move |_| slot.answer(reply))));
             }
-            let coordinator = if is_client { cluster.coordinator(node) } else { None };
+            let coordinator =
+                if is_client { cluster.transactions.coordinator(&cluster.world, node) } else { None };
             let Some(coordinator) = coordinator else {
                 let number = cluster.transactions.next_number();
                 cluster.transactions.awaited.insert(number, slot);
-                return cluster.send_to_core(number, node, Call { request, timeout_ns });
+                return cluster.world.send_to_core(number, node, Call { request, timeout_ns });
             };
             // Sometimes break the client's connection, while the coordinator continues with the commit.
-            if matches!(request, Op::Transact(..)) && cluster.faults_enabled && cluster.random.percent(8) {
+            if matches!(request, Op::Transact(..))
+                && cluster.world.faults_enabled
+                && cluster.world.random.percent(8)
+            {
                 let slot = slot.clone();
-                harness.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
+                harness.after(cluster.world.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
-            let incarnation = cluster.nodes[node].incarnation;
-            let service = cluster.service(node);
+            let incarnation = cluster.world.nodes[node].incarnation;
+            let service = cluster.transactions.service(&cluster.world, node);
             spawn(async move {
                 let result = match service {
                     Some(service) => service.serve(request, deadline).await,
                     None => coordinator.serve(request, deadline).await,
                 };
                 harness.after_network_delay(false, lag_ns, move |cluster| {
-                    slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()))
+                    slot.answer(
+                        cluster.world.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()),
+                    )
                 });
             });
         })

@@ -9,8 +9,10 @@ use super::ClientPort;
 use super::port::{HarnessState, SimPort};
 use super::workload::Attempt;
 use crate::checker::transactions::{CommittedState, writer_of};
-use crate::cluster::Cluster;
 use crate::operator::elastic::OPERATOR;
+use crate::operator::splits::split_at;
+use crate::workload::Workload;
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use floe_core::op::Op;
 use floe_core::placement::MetaRequest;
@@ -192,18 +194,24 @@ impl HarnessState {
             (Some(CommitScript::SilentPart), false) => RequestFate::Unanswered(1_600 * MS),
             (Some(CommitScript::SplitParts), _) => {
                 let span = part.covering_span().expect("a part has keys");
-                self.jobs.push((100 * MS, Box::new(move |cluster| cluster.split_within(&span))));
+                self.jobs.push((
+                    100 * MS,
+                    Box::new(move |cluster| split_within(&mut cluster.world, &mut cluster.workload, &span)),
+                ));
                 RequestFate::Normal
             }
             (Some(CommitScript::MergedPart), false) => {
-                self.jobs.push((0, Box::new(move |cluster| cluster.merge_into_left_neighbor(shard))));
+                self.jobs
+                    .push((0, Box::new(move |cluster| merge_into_left_neighbor(&mut cluster.world, shard))));
                 RequestFate::Lost(1_900 * MS)
             }
             (Some(CommitScript::LateForget), false) => {
                 if part.first_key() == self.one_round_commits.merging_key.as_ref() {
                     // By then the second recovery has removed the receipt, so the shard can freeze.
-                    self.jobs
-                        .push((2_600 * MS, Box::new(move |cluster| cluster.merge_into_left_neighbor(shard))));
+                    self.jobs.push((
+                        2_600 * MS,
+                        Box::new(move |cluster| merge_into_left_neighbor(&mut cluster.world, shard)),
+                    ));
                 } else {
                     commit.unresolved_shard = Some(shard);
                 }
@@ -267,27 +275,25 @@ impl HarnessState {
     }
 }
 
-impl Cluster {
-    fn split_within(&mut self, span: &Span) {
-        let keys = self.clients.keys();
-        let is_within = |key: &u32| {
-            let boundary = self.clients.boundary_at(*key).to_vec();
-            span.start() < &boundary[..] && span.overlaps(&Span::Key(&boundary))
-        };
-        if let Some(key) = (0..keys).find(is_within) {
-            self.split_at(&[key]);
-        }
+fn split_within(world: &mut World, workload: &mut Workload, span: &Span) {
+    let keys = workload.clients.keys();
+    let is_within = |key: &u32| {
+        let boundary = workload.clients.boundary_at(*key).to_vec();
+        span.start() < &boundary[..] && span.overlaps(&Span::Key(&boundary))
+    };
+    if let Some(key) = (0..keys).find(is_within) {
+        split_at(world, workload, &[key]);
     }
+}
 
-    fn merge_into_left_neighbor(&mut self, shard: ShardId) {
-        if let Some(start) = self
-            .shards
-            .iter()
-            .find(|descriptor| descriptor.shard == shard)
-            .map(|descriptor| descriptor.range.start.to_vec())
-            && self.plan.merges
-        {
-            self.send_to_placement_driver(OPERATOR, MetaRequest::Merge(Some(shard.0), start));
-        }
+fn merge_into_left_neighbor(world: &mut World, shard: ShardId) {
+    if let Some(start) = world
+        .shards
+        .iter()
+        .find(|descriptor| descriptor.shard == shard)
+        .map(|descriptor| descriptor.range.start.to_vec())
+        && world.plan.merges
+    {
+        world.send_to_placement_driver(OPERATOR, MetaRequest::Merge(Some(shard.0), start));
     }
 }
