@@ -12,6 +12,7 @@
 //! The first violation is recorded by `World::record_violation`, and ends the run when control returns to `run_until`.
 
 mod controls;
+mod processes;
 
 use crate::checker::Violation;
 use crate::fault::ambush::{crash_after_snapshot_install, fail_new_leader};
@@ -135,93 +136,79 @@ impl Cluster {
     }
 
     fn handle(&mut self, event: Event) {
-        let now = self.world.queue.now();
+        let Self { world, checkers, workload, injector, wipes, elastic, splits, upgrade, .. } = self;
+        let now = world.queue.now();
         match event {
             // A connection is established only if the handshake succeeds. `handshake` handles the failures.
             Event::Net(NetEvent::Connect(pair))
-                if self.world.network.can_connect(&pair) && !self.world.handshake(&self.upgrade, pair) => {}
+                if world.network.can_connect(&pair) && !world.handshake(upgrade, pair) => {}
             Event::Net(event) => {
-                self.world.network.handle(now, event);
-                self.world.pump_network();
+                world.network.handle(now, event);
+                world.pump_network();
             }
             Event::Disk(node, ticket) => {
-                let incarnation = self.world.nodes[node].incarnation;
-                if let Some((core, op, result)) = self.world.nodes[node].disk.complete(ticket) {
-                    self.world.input(node, incarnation, core, Input::Disk { op, result });
+                let incarnation = world.nodes[node].incarnation;
+                if let Some((core, op, result)) = world.nodes[node].disk.complete(ticket) {
+                    world.input(node, incarnation, core, Input::Disk { op, result });
                 }
             }
-            Event::Background(node, incarnation) => self.world.run_background(node, incarnation),
+            Event::Background(node, incarnation) => world.run_background(node, incarnation),
             Event::StepCore(node, incarnation, core) => self.run_core(node, incarnation, core),
             Event::Timer(node, incarnation, core, at) => {
-                if let Some(process) = self.world.nodes[node].process_of(incarnation) {
+                if let Some(process) = world.nodes[node].process_of(incarnation) {
                     let waiting = &mut process.cores[usize::from(core)];
                     // Cancelling an event is slow, so ignore a timer that has since been set for another time.
                     if waiting.timer_at == at {
                         waiting.timer_at = Nanos::MAX;
-                        self.world.wake(node, core);
+                        world.wake(node, core);
                     }
                 }
             }
-            Event::Input(node, incarnation, core, input) => self.world.input(node, incarnation, core, *input),
-            Event::Client(client) => self.workload.begin_next_call(&mut self.world, &self.checkers, client),
-            Event::RequestJoin => request_join(&mut self.world),
-            Event::RemoveGuests => remove_guests(&mut self.world, &self.checkers, &mut self.workload),
-            Event::DiscoverPeers(node, incarnation, round) => {
-                self.world.discover_peers(node, incarnation, round)
-            }
+            Event::Input(node, incarnation, core, input) => world.input(node, incarnation, core, *input),
+            Event::Client(client) => workload.begin_next_call(world, checkers, client),
+            Event::RequestJoin => request_join(world),
+            Event::RemoveGuests => remove_guests(world, checkers, workload),
+            Event::DiscoverPeers(node, incarnation, round) => world.discover_peers(node, incarnation, round),
             Event::MetaReply(client, reply) => self.on_reply(client, Some(*reply)),
             Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
             Event::Answer(client, answer) => self.on_copy_response(client, answer),
-            Event::RoutedRequest(client) => self.workload.route(&mut self.world, &self.checkers, client),
+            Event::RoutedRequest(client) => workload.route(world, checkers, client),
             Event::TransactionReply(number, result) => self.on_transaction_response(number, Some(result)),
             Event::Job(number) => self.run_job(number),
-            Event::RequestSplits => request_splits(&mut self.world, &mut self.workload),
-            Event::BurstCall(node, key) => {
-                self.splits.send_burst_call(&mut self.world, &self.checkers, &mut self.workload, node, key)
-            }
-            Event::SplitAgain(key) => split_again(&mut self.world, key),
-            Event::CrashDuringSplit => crash_during_split(&mut self.world, &mut self.checkers),
+            Event::RequestSplits => request_splits(world, workload),
+            Event::BurstCall(node, key) => splits.send_burst_call(world, checkers, workload, node, key),
+            Event::SplitAgain(key) => split_again(world, key),
+            Event::CrashDuringSplit => crash_during_split(world, checkers),
             Event::ReadFromView(node, incarnation, client, read) => {
                 self.read_from_view(node, incarnation, client, *read)
             }
-            Event::AddInitialLearners => {
-                add_initial_learners(&mut self.world, &self.checkers, &mut self.workload, &self.wipes)
-            }
+            Event::AddInitialLearners => add_initial_learners(world, checkers, workload, wipes),
             Event::NextFault => self.next_fault(),
-            Event::FailNewLeader(node) => fail_new_leader(&mut self.world, &mut self.checkers, node),
-            Event::CrashAfterSnapshotInstall(node) => {
-                crash_after_snapshot_install(&mut self.world, &mut self.checkers, node)
-            }
+            Event::FailNewLeader(node) => fail_new_leader(world, checkers, node),
+            Event::CrashAfterSnapshotInstall(node) => crash_after_snapshot_install(world, checkers, node),
             Event::RestartLeaseFollowers(leader, followers, duration_ns) => {
-                restart_followers(&mut self.world, &mut self.checkers, leader, &followers, duration_ns)
+                restart_followers(world, checkers, leader, &followers, duration_ns)
             }
-            Event::Mute(node, duration_ns) if self.world.faults_enabled => self.world.mute(node, duration_ns),
+            Event::Mute(node, duration_ns) if world.faults_enabled => world.mute(node, duration_ns),
             Event::Mute(..) => {}
-            Event::AdvanceMultiStageFault => self.injector.advance_multi_stage_fault(
-                &mut self.world,
-                &mut self.checkers,
-                &mut self.workload,
-                &self.wipes,
-            ),
+            Event::AdvanceMultiStageFault => {
+                injector.advance_multi_stage_fault(world, checkers, workload, wipes)
+            }
             Event::InjectAtCandidate(node) => self.inject_at_candidate(Some(node)),
             Event::CandidateTimeout => self.inject_at_candidate(None),
-            Event::Tune(seed) => tune_at_random(&mut self.world, seed),
+            Event::Tune(seed) => tune_at_random(world, seed),
             Event::EndFault(fault) => self.end_fault(&fault),
-            Event::OlderCopy(node, step) => {
-                advance_older_copy(&mut self.world, &mut self.checkers, &self.elastic, node, step)
-            }
+            Event::OlderCopy(node, step) => advance_older_copy(world, checkers, elastic, node, step),
             Event::Restart(node, incarnation) => {
-                if self.world.nodes[node].incarnation == incarnation
-                    && self.world.nodes[node].process.is_none()
-                {
+                if world.nodes[node].incarnation == incarnation && world.nodes[node].process.is_none() {
                     self.start_node(node);
                 }
             }
             Event::WipeDirectory(node, down) => self.try_wipe(node, down),
             Event::Readmit(node) => self.advance_readmission(node),
             Event::Kill(node, incarnation) => {
-                if self.world.nodes[node].process_of(incarnation).is_some() {
-                    self.world.end_node(&mut self.checkers, node, Crash::Process);
+                if world.nodes[node].process_of(incarnation).is_some() {
+                    world.end_node(checkers, node, Crash::Process);
                 }
             }
         }

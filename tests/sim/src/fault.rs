@@ -2,11 +2,21 @@
 //!
 //! Faults are drawn at random intervals from the plan's weighted mix, and most of them schedule their own end. Some
 //! are aimed at a node with a leader or a learner, or are held back until a replica becomes a candidate.
-//! `inject_fault_at` dispatches on the kind of fault, and `heal` ends all of them.
+//! `dispatch_fault` calls the code for each kind of fault, and `heal` ends all of them.
 //!
 //! Any number of nodes may be down at once, but each one returns with everything that was durable. The exception is
 //! a node with a corrupt disk. Those are kept few enough for every shard to retain a quorum, so a healed cluster
 //! must always recover.
+//!
+//! Most faults have no state of their own, and are functions that borrow the world. `FaultInjector` holds the faults
+//! that wait for their moment.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `ambush`, `plot` | faults that wait for an event; faults with several stages |
+//! | `disks`, `lost_files`, `spoil` | failing disks, lost files and corrupt replicas |
+//! | `wipe`, `older_copy` | data directories that are lost, or replaced by an older copy |
+//! | `support`, `trial` | faults that disturb a single Raft group, under load and when it is idle |
 
 pub(crate) mod ambush;
 mod disks;
@@ -190,103 +200,88 @@ impl Cluster {
             format!("fault {kind:?}, node {}, for {} us", node + 1, duration_ns / 1000)
         });
 
+        self.dispatch_fault(kind, node, duration_ns);
+    }
+
+    fn dispatch_fault(&mut self, kind: FaultKind, node: usize, duration_ns: Nanos) {
+        let Self { world, checkers, workload, injector, wipes, elastic, .. } = self;
+        let now = world.now();
         match kind {
-            FaultKind::Kill => self.crash_node(node, Crash::Process, duration_ns),
-            FaultKind::PowerCut => self.crash_node(node, Crash::Power, duration_ns),
-            FaultKind::PowerCutAll => self.power_cut_all(duration_ns),
-            FaultKind::Partition => partition(&mut self.world, duration_ns),
+            FaultKind::Kill => world.crash_node(checkers, node, Crash::Process, duration_ns),
+            FaultKind::PowerCut => world.crash_node(checkers, node, Crash::Power, duration_ns),
+            FaultKind::PowerCutAll => world.power_cut_all(checkers, duration_ns),
+            FaultKind::Partition => partition(world, duration_ns),
             // This fault normally strikes after an election (`ambush.rs`). Drawing it provokes one.
             FaultKind::IsolateLeader | FaultKind::FailNewLeader => {
-                isolate_in_random_direction(&mut self.world, node, duration_ns)
+                isolate_in_random_direction(world, node, duration_ns)
             }
-            FaultKind::RestartLeaseFollowers => {
-                begin_restarting_lease_followers(&mut self.world, node, duration_ns)
-            }
+            FaultKind::RestartLeaseFollowers => begin_restarting_lease_followers(world, node, duration_ns),
             // This one normally strikes after a snapshot install (`ambush.rs`). Drawing it makes a node fall behind.
             FaultKind::CrashAfterSnapshotInstall => {
-                self.world.isolate(node, (4 * duration_ns).min(DURATION_NS_MAX))
+                world.isolate(node, (4 * duration_ns).min(DURATION_NS_MAX))
             }
-            FaultKind::OneWayPartition => block_one_way(&mut self.world, node, duration_ns),
-            FaultKind::SlowLink => slow_random_links(&mut self.world, node, duration_ns),
-            FaultKind::StarveReplica => starve_random_replica(&mut self.world, node, duration_ns),
-            FaultKind::FailLeaderReplica => fail_random_leader_replica(&mut self.world, node, duration_ns),
-            FaultKind::CutConnections => self.world.cut_connections(node),
-            FaultKind::NetworkDelay | FaultKind::MessageChaos => {
-                disturb_network(&mut self.world, kind, duration_ns)
-            }
+            FaultKind::OneWayPartition => block_one_way(world, node, duration_ns),
+            FaultKind::SlowLink => slow_random_links(world, node, duration_ns),
+            FaultKind::StarveReplica => starve_random_replica(world, node, duration_ns),
+            FaultKind::FailLeaderReplica => fail_random_leader_replica(world, node, duration_ns),
+            FaultKind::CutConnections => world.cut_connections(node),
+            FaultKind::NetworkDelay | FaultKind::MessageChaos => disturb_network(world, kind, duration_ns),
             FaultKind::Pause => {
-                let until = &mut self.world.nodes[node].paused_until;
+                let until = &mut world.nodes[node].paused_until;
                 *until = (now + duration_ns).max(*until);
             }
-            FaultKind::ClockDrift if self.world.plan.has_adversarial_drift => {
-                skew_clocks_against_leader(&mut self.world, node)
+            FaultKind::ClockDrift if world.plan.has_adversarial_drift => {
+                skew_clocks_against_leader(world, node)
             }
-            FaultKind::ClockDrift => self.world.nodes[node].change_drift(now, self.world.plan.drift_ppm_max),
-            FaultKind::Overload => overload(&mut self.world, &self.checkers, &mut self.workload, node),
-            FaultKind::Shutdown => self.world.restart_cleanly(node, duration_ns),
-            FaultKind::ChangeCoreCount => {
-                change_cores(&mut self.world, &mut self.checkers, node, duration_ns)
+            FaultKind::ClockDrift => world.nodes[node].change_drift(now, world.plan.drift_ppm_max),
+            FaultKind::Overload => overload(world, checkers, workload, node),
+            FaultKind::Shutdown => world.restart_cleanly(node, duration_ns),
+            FaultKind::ChangeCoreCount => change_cores(world, checkers, node, duration_ns),
+            FaultKind::LeadershipTransfer => {
+                injector.request_random_transfer(world, checkers, workload, node)
             }
-            FaultKind::LeadershipTransfer => self.injector.request_random_transfer(
-                &mut self.world,
-                &self.checkers,
-                &mut self.workload,
-                node,
-            ),
-            FaultKind::MembershipChange => change_membership(
-                &mut self.world,
-                &mut self.checkers,
-                &mut self.workload,
-                &self.wipes,
-                node,
-                duration_ns,
-            ),
+            FaultKind::MembershipChange => {
+                change_membership(world, checkers, workload, wipes, node, duration_ns)
+            }
             FaultKind::ConcurrentMembershipChanges
             | FaultKind::ReplaceReplica
             | FaultKind::OverwriteUnsyncedLog
             | FaultKind::CrashDuringStartup => {
                 self.begin_multi_stage_fault(kind, node, duration_ns);
             }
-            FaultKind::Join | FaultKind::Drain | FaultKind::Move => self.elastic.inject_elastic_fault(
-                &mut self.world,
-                &mut self.checkers,
-                &mut self.wipes,
-                kind,
-                node,
-                duration_ns,
-            ),
-            FaultKind::LongOutage | FaultKind::PermanentLoss | FaultKind::IsolatePlacementDriver => {
-                self.elastic.inject_elastic_fault(
-                    &mut self.world,
-                    &mut self.checkers,
-                    &mut self.wipes,
-                    kind,
-                    node,
-                    duration_ns,
-                )
+            FaultKind::Join
+            | FaultKind::Drain
+            | FaultKind::Move
+            | FaultKind::LongOutage
+            | FaultKind::PermanentLoss
+            | FaultKind::IsolatePlacementDriver => {
+                elastic.inject_elastic_fault(world, checkers, wipes, kind, node, duration_ns)
             }
-            FaultKind::StaleAddress => self.world.redirect_address(node, duration_ns),
-            FaultKind::ChangeAddress => self.change_addresses(node, duration_ns),
+            FaultKind::StaleAddress => world.redirect_address(node, duration_ns),
+            FaultKind::ChangeAddress => self.change_addresses_or_join(node, duration_ns),
             FaultKind::WipeDirectory => self.wipe_when_safe(node, duration_ns),
-            FaultKind::OlderCopy => copy_directory(&mut self.world, &mut self.checkers, node, duration_ns),
-            FaultKind::LostFiles => lose_files(&mut self.world, &mut self.checkers, node, duration_ns),
-            FaultKind::BitRot if self.world.plan.seed % 8 >= 5 => {
-                corrupt_disk(&mut self.world, &mut self.checkers, kind, node, Corruption::SnapshotRot)
+            FaultKind::OlderCopy => copy_directory(world, checkers, node, duration_ns),
+            FaultKind::LostFiles => lose_files(world, checkers, node, duration_ns),
+            FaultKind::BitRot if world.plan.seed % 8 >= 5 => {
+                corrupt_disk(world, checkers, kind, node, Corruption::SnapshotRot)
             }
-            FaultKind::BitRot => {
-                corrupt_disk(&mut self.world, &mut self.checkers, kind, node, Corruption::BitRot)
-            }
-            FaultKind::LostWrite => {
-                corrupt_disk(&mut self.world, &mut self.checkers, kind, node, Corruption::LostWrite)
-            }
+            FaultKind::BitRot => corrupt_disk(world, checkers, kind, node, Corruption::BitRot),
+            FaultKind::LostWrite => corrupt_disk(world, checkers, kind, node, Corruption::LostWrite),
             FaultKind::MisdirectedWrite => {
-                corrupt_disk(&mut self.world, &mut self.checkers, kind, node, Corruption::MisdirectedWrite)
+                corrupt_disk(world, checkers, kind, node, Corruption::MisdirectedWrite)
             }
             FaultKind::SlowDisk
             | FaultKind::StuckDisk
             | FaultKind::WriteErrors
             | FaultKind::FailedDiskCall
-            | FaultKind::FullDisk => inject_disk_fault(&mut self.world, kind, node, duration_ns),
+            | FaultKind::FullDisk => inject_disk_fault(world, kind, node, duration_ns),
+        }
+    }
+
+    fn change_addresses_or_join(&mut self, node: usize, downtime_ns: Nanos) {
+        let has_changed = self.world.change_addresses(&mut self.checkers, downtime_ns);
+        if !has_changed {
+            self.inject_fault_at(FaultKind::Join, node);
         }
     }
 
@@ -335,7 +330,7 @@ impl Cluster {
     }
 }
 
-/// Starts injecting faults, until [`Self::heal`] is called.
+/// Starts injecting faults, until [`Cluster::heal`] is called.
 pub(crate) fn start_faults(world: &mut World) {
     world.faults_enabled = true;
     start_tuning(world);

@@ -11,4 +11,4 @@ pub(crate) mod idle;
 pub(crate) mod leaks;
 pub(crate) mod offline;
 pub mod step_checks;
-pub mod support;
+pub(crate) mod support;

@@ -8,38 +8,28 @@
 //! way, each component has its own random generator, all maps are ordered, and the only source of time is the event
 //! queue.
 //!
-//! Start reading at `run::run`, which drives one run, and at `Cluster`, which owns all of its state. Most other
-//! modules add methods to `Cluster`.
+//! Start reading at `run::run`, which drives one run. `Cluster` owns the parts of a run and dispatches events to them.
+//! One part is the `World`, with the nodes, disks, network and clock. The others are workloads, faults and checkers,
+//! which own their state and borrow the world. A function's signature names every part that it reads or changes. Only
+//! code that runs the event loop, starts a node, dispatches a fault or drives a transaction takes the whole `Cluster`.
 //!
-//! | area | module | purpose |
+//! | module | purpose | state |
 //! |---|---|---|
-//! | setup | `plan`, `theme`, `load` | derive the cluster, the workload and the fault mix from a seed |
-//! | main loop | `run` | the phases of a run: load with faults, healing, final checks |
-//! | | `cluster`, `event` | the event loop, which steps cores and executes their effects |
-//! | | `trace`, `hash` | the trace hash, which shows whether two runs were identical |
-//! | | `coverage`, `found` | count the faults that struck and the rare paths that were taken |
-//! | environment | `clock`, `network` | virtual time and drifting clocks; connections and partitions |
-//! | | `disk`, `content`, `damage` | files with separate live and durable contents; corruption |
-//! | | `node`, `lifecycle` | nodes, and how their processes start, stop and fail |
-//! | | `addresses`, `hellos` | peer discovery and the connection handshake |
-//! | | `store`, `directory`, `environment` | the real store and start, on a simulated file system |
-//! | | `machine`, `counter` | a model of the durable store; a custom state machine |
-//! | clients | `client`, `calls` | plain operations, their history, and how they reach a node |
-//! | | `routed_requests` | routing across splits, and exactly-once writes |
-//! | | `transactions` | transactions, cross-shard snapshots, watches and expiry |
-//! | faults | `fault`, `members`, `tuning` | fault injection, membership changes, live changes of settings |
-//! | | `wipe`, `older_copy` | data directories that are lost, or replaced by an older copy |
-//! | | `elastic`, `splits`, `merges` | nodes that join and leave; shards that move, split and merge |
-//! | | `disaster`, `upgrade` | the loss of a majority and its recovery; a rolling upgrade |
-//! | checks | `checker`, `step_checks` | the checkers, and the code that feeds them after each step |
-//! | | `support`, `idle`, `trial` | leases, and the behavior of idle Raft groups |
-//! | | `leaks` | no orphaned file is left at the end |
-//! | | `offline` | the offline checks of the WAL and the SSTables raise no false alarm |
-//! | second harness | `explorer` | the protocols of transactions in small scenarios, without a cluster |
+//! | `plan` | derives the cluster, the workload and the fault mix from a seed | `RunPlan` |
+//! | `run` | the phases of a run: load with faults, healing, final checks | |
+//! | `cluster` | the event loop, which steps cores and executes their effects | `Cluster` |
+//! | `world` | nodes, disks, the network and the clock | `World` |
+//! | `record` | the trace, and counts of faults and rare events | in `World` |
+//! | `workload` | plain clients, transactions, watches and expiry | `Workload`, `Transactions` |
+//! | `fault` | fault injection and healing | `FaultInjector`, `Wipes` |
+//! | `operator` | moves, splits, merges, upgrades and recoveries | `Elastic`, `Splits`, `Merges`, `Upgrade`, `Disaster` |
+//! | `checker` | the properties that every run must have | |
+//! | `inspection` | inspects the running cluster, and feeds the checkers | `ReplicaCheckers` |
+//! | `explorer` | a second harness: the protocols of transactions in small scenarios, without a cluster | |
 //!
 //! # Terms
 //!
-//! - A *node* is usually identified by a `usize`, its index in `Cluster::nodes`. That is its `NodeId` minus one.
+//! - A *node* is usually identified by a `usize`, its index in `World::nodes`. That is its `NodeId` minus one.
 //! - An *incarnation* numbers the processes of one node. Events carry it, so that a restarted process does not
 //!   receive events that were meant for its predecessor.
 //! - *True time* is the time of the event queue. Nodes see only their own drifting clocks.

@@ -7,6 +7,7 @@
 //! on top of it. Scenario tests start from `RunPlan::quiet`.
 
 pub mod load;
+pub mod older_nodes;
 pub(crate) mod theme;
 
 use crate::checker::durability::REPLY;
@@ -21,7 +22,7 @@ use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 use std::collections::BTreeSet;
 
-use crate::inspection::support::OlderNodes;
+use crate::plan::older_nodes::OlderNodes;
 use crate::plan::theme::Theme;
 use crate::world::machine::Machine;
 

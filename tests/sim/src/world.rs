@@ -37,7 +37,7 @@ mod replicas;
 pub mod store;
 
 use crate::checker::Violation;
-use crate::inspection::support::OlderNodes;
+use crate::plan::older_nodes::OlderNodes;
 use crate::plan::{FaultKind, RunPlan};
 use crate::record::coverage::Coverage;
 use crate::record::found::RareEvents;

@@ -153,6 +153,23 @@ impl ReplicaCheckers {
             }
         }
 
+        self.check_replica_placement(world, node, core, multi)?;
+        check_no_message_was_rejected(id, core, multi)?;
+        let has_new_leader = self.safety.elections > elections;
+        self.check_leases(world, node, multi, &shards, has_new_leader)
+    }
+
+    /// Shows the checker of moves which replicas a core has, if that may have changed.
+    fn check_replica_placement(
+        &mut self,
+        world: &World,
+        node: usize,
+        core: u16,
+        multi: &MultiRaft,
+    ) -> Result<(), Violation> {
+        let Node { id, incarnation, process: Some(ref process), .. } = world.nodes[node] else {
+            return Ok(());
+        };
         let seen = || CoreReplicas {
             incarnation,
             splits: world.rare_events.splits,
@@ -167,10 +184,7 @@ impl ReplicaCheckers {
                 self.moves.observe_replica((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }
-
-        check_no_message_was_rejected(id, core, multi)?;
-        let has_new_leader = self.safety.elections > elections;
-        self.check_leases(world, node, multi, &shards, has_new_leader)
+        Ok(())
     }
 
     fn check_leases(

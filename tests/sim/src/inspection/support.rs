@@ -2,8 +2,7 @@
 //!
 //! Support is Floe's form of store liveness. A core that answers another core's heartbeat promises that, for an
 //! election timeout, its followers of that core's leaders vote for nobody else. Idle Raft groups therefore keep
-//! their leases without sending messages of their own. This module also decides which nodes act as an older release
-//! without support.
+//! their leases without sending messages of their own.
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
@@ -19,31 +18,6 @@ use floe_shard::{MultiRaft, ShardId};
 const QUIET_INTERVALS: Nanos = 10;
 /// How long leader balancing and session expiry may keep a cluster from becoming quiet.
 const ACTIVITY_NS_MAX: Nanos = 30 * SEC;
-
-/// Which nodes act as an older release without support. They run the current code, but their connections use an
-/// older protocol version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OlderNodes {
-    /// No node is older.
-    None,
-    /// The first node is older.
-    First,
-    /// Each node is older until its first restart.
-    UntilRestart,
-    /// All nodes are older.
-    All,
-}
-
-impl OlderNodes {
-    pub(crate) fn of_seed(seed: u64) -> Self {
-        match seed % 13 {
-            1 | 8 => Self::All,
-            3 => Self::First,
-            5 | 11 => Self::UntilRestart,
-            _ => Self::None,
-        }
-    }
-}
 
 impl Cluster {
     /// Checks that every shard gets a leader with a lease, without any client. This is skipped if there are older

@@ -30,9 +30,9 @@ use crate::operator::disaster::fork::count_forked_logs;
 use crate::operator::disaster::versions::operator_wall_clock;
 use crate::plan::FaultKind;
 use crate::workload::Traffic;
+use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::Crash;
-use crate::world::World;
 use floe_core::placement::recovery::{
     Recoverer, RecoveryError, RecoveryOptions, RecoveryReply, RecoveryRequest, RecoveryStep, Survey,
     SurveyPage,

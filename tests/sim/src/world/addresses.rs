@@ -13,7 +13,7 @@
 //! because that node could not tell the difference.
 
 use crate::checker::Violation;
-use crate::cluster::Cluster;
+use crate::inspection::step_checks::ReplicaCheckers;
 use crate::operator::elastic::REPORT_EVERY_NS;
 use crate::plan::FaultKind;
 use crate::world::disk::Crash;
@@ -131,6 +131,41 @@ impl World {
         self.pump_network();
     }
 
+    /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
+    /// takes an address that no live node has. In the second case, a stranger may take over its old one.
+    ///
+    /// Returns false, and does nothing, if no node may change its address.
+    pub(crate) fn change_addresses(&mut self, checkers: &mut ReplicaCheckers, downtime_ns: Nanos) -> bool {
+        let may_move = |node: &&Node| !node.is_condemned && !self.plan.is_listed_founder(node.id);
+        let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
+        if moving.is_empty() {
+            return false;
+        }
+        self.random.shuffle(&mut moving);
+        moving.truncate(1 + self.random.index(moving.len()));
+        self.count_fault(FaultKind::ChangeAddress, moving[0]);
+        let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.nodes[node].address.clone()));
+        if let [address] = &mut addresses[..] {
+            self.addresses.issued += 1;
+            let new =
+                self.maybe_take_dead_address().unwrap_or_else(|| format!("later-{}", self.addresses.issued));
+            let vacated = std::mem::replace(address, new);
+            if self.random.percent(70) {
+                self.addresses.foreign.insert(vacated);
+            }
+        }
+        addresses.rotate_left(1);
+        for (node, address) in moving.into_iter().zip(addresses) {
+            self.trace.note(self.queue.now(), &[29, node as u64], || {
+                format!("node {} moves to {address}", node + 1)
+            });
+            let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
+            self.crash_node(checkers, node, crash, downtime_ns);
+            self.nodes[node].address = address;
+        }
+        true
+    }
+
     /// Usually takes the address of a permanently dead node, if there is one. Peers may still look for that node
     /// there.
     pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
@@ -244,42 +279,6 @@ impl World {
                 other.merge_losses(own.losses());
                 own.merge_losses(other.losses());
             }
-        }
-    }
-}
-
-impl Cluster {
-    /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
-    /// takes an address that no live node has. In the second case, a stranger may take over its old one.
-    pub(crate) fn change_addresses(&mut self, node: usize, downtime_ns: Nanos) {
-        let may_move = |node: &&Node| !node.is_condemned && !self.world.plan.is_listed_founder(node.id);
-        let mut moving = Vec::from_iter(self.world.nodes.iter().filter(may_move).map(|node| index(node.id)));
-        if moving.is_empty() {
-            return self.inject_fault_at(FaultKind::Join, node);
-        }
-        self.world.random.shuffle(&mut moving);
-        moving.truncate(1 + self.world.random.index(moving.len()));
-        self.world.count_fault(FaultKind::ChangeAddress, moving[0]);
-        let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.world.nodes[node].address.clone()));
-        if let [address] = &mut addresses[..] {
-            self.world.addresses.issued += 1;
-            let new = self
-                .world
-                .maybe_take_dead_address()
-                .unwrap_or_else(|| format!("later-{}", self.world.addresses.issued));
-            let vacated = std::mem::replace(address, new);
-            if self.world.random.percent(70) {
-                self.world.addresses.foreign.insert(vacated);
-            }
-        }
-        addresses.rotate_left(1);
-        for (node, address) in moving.into_iter().zip(addresses) {
-            self.world.trace.note(self.world.queue.now(), &[29, node as u64], || {
-                format!("node {} moves to {address}", node + 1)
-            });
-            let crash = *self.world.random.pick(&[Crash::Process, Crash::Power]);
-            self.crash_node(node, crash, downtime_ns);
-            self.world.nodes[node].address = address;
         }
     }
 }

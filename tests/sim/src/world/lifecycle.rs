@@ -1,20 +1,19 @@
-//! Starts, stops and crashes the nodes' processes, and handles the events that their cores report.
+//! Stops and crashes the nodes' processes, and decides what happens when a core fails. `cluster/processes.rs` starts
+//! them.
 //!
 //! A core may fail only if an injected fault explains it. After disk errors, the node is restarted. If it reports a
 //! file that the simulator has corrupted, it is retired and its peers continue without it. Any other failure is a
 //! violation.
 
 use crate::checker::Violation;
-use crate::cluster::Cluster;
-use crate::inspection::offline::inspect_offline;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::world::World;
 use crate::world::clock::{MS, SEC, US};
 use crate::world::disk::Crash;
 use crate::world::event::Event;
-use crate::world::node::{Node, Process};
+use crate::world::node::Node;
 use floe_core::op::Reply;
-use floe_core::seam::{Event as CoreEvent, Failure, Input};
+use floe_core::seam::{Failure, Input};
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, Refusal};
 
@@ -67,7 +66,7 @@ impl World {
     }
 
     /// Rejects the requests that arrived after a core's last turn, as `mailbox::Mailbox::refuse_posts` does.
-    fn reject_late_requests(&mut self, node: usize) {
+    pub(crate) fn reject_late_requests(&mut self, node: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
             for input in core.inbox.drain(..) {
@@ -93,7 +92,7 @@ impl World {
 
     /// Handles the failure of a core. The node is restarted as a supervisor would do it, unless its data is
     /// corrupt.
-    fn on_failure(&mut self, node: usize, me: CoreAddr, failure: &Failure, saw_errors: bool) {
+    pub(crate) fn on_failure(&mut self, node: usize, me: CoreAddr, failure: &Failure, saw_errors: bool) {
         let text = failure.to_string();
         let is_explained = self.nodes[node].disk.explains(&text);
         match failure {
@@ -162,98 +161,5 @@ impl World {
         *cores = 1 + (*cores + self.random.below(2) as u16) % 3;
         let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
         self.crash_node(checkers, node, crash, downtime_ns);
-    }
-}
-
-impl Cluster {
-    /// Starts a node's process from the contents of its disk, unless the node is retired.
-    pub fn start_node(&mut self, node: usize) {
-        if self.world.nodes[node].is_condemned {
-            return;
-        }
-        let now = self.now();
-        inspect_offline(&mut self.world, node);
-        let errors_before = self.world.nodes[node].disk.errors;
-        let has_faults = self.world.faults_enabled && self.world.nodes[node].incarnation > 0;
-        let process = match Process::start(
-            &mut self.world.nodes[node],
-            now,
-            &self.world.plan,
-            &self.world.initial_shards,
-            &self.world.stores,
-            has_faults,
-        ) {
-            Ok(process) => process,
-            Err(error) => {
-                return self.world.on_start_failed(
-                    node,
-                    &error,
-                    self.world.nodes[node].disk.errors > errors_before,
-                );
-            }
-        };
-        let Node { id, incarnation, .. } = self.world.nodes[node];
-        let cores = process.cores.len() as u16;
-        self.world.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
-            format!("start {id}, {cores} cores, incarnation {incarnation}")
-        });
-        if process.store.is_some() {
-            self.world.queue.after(0, Event::Background(node, incarnation));
-        }
-        self.world.nodes[node].process = Some(process);
-        self.world.nodes[node].save_peers();
-        self.world.rare_events.starts += 1;
-        self.world.network.node_up(now, id, cores);
-        self.world.queue.after(20 * MS, Event::DiscoverPeers(node, incarnation, 0));
-        self.world.pump_network();
-        for core in 0..cores {
-            self.execute_effects(node, core);
-            self.world.wake(node, core);
-        }
-    }
-
-    pub(crate) fn on_event(&mut self, node: usize, core: u16, event: CoreEvent) {
-        let now = self.world.queue.now();
-        let me = CoreAddr { node: self.world.nodes[node].id, core };
-        self.world.trace.record_on_core(now, me, &[7], || format!("-> event {event:?}"));
-        let Node { ref mut process, incarnation, ref mut boot_epoch, ref disk, .. } = self.world.nodes[node];
-        let Some(process) = process else { return };
-        match event {
-            CoreEvent::Started(report) => {
-                process.started += 1;
-                self.world.rare_events.torn_tails += u64::from(report.torn_bytes > 0);
-                self.world.rare_events.rehomed += report.rehomed as u64;
-                // All cores of a process must report the same boot epoch, and it must be higher than all earlier
-                // ones.
-                let known = boot_epoch.entry(incarnation).or_insert(report.boot_epoch);
-                let known = *known;
-                let highest = boot_epoch.range(..incarnation).map(|(_, epoch)| *epoch).max();
-                if known != report.boot_epoch || highest.is_some_and(|highest| highest >= known) {
-                    let detail =
-                        format!("{me}: boot epoch {} after {highest:?}, {known} here", report.boot_epoch);
-                    self.world.record_violation(Violation::new("boot epoch", detail));
-                }
-                if self.world.nodes[node].is_started() {
-                    self.world.nodes[node].disk.machine_files.remove_strays();
-                    self.world.finish_start(node);
-                    self.checkers.check_started(&mut self.world, &self.merges, node);
-                    self.start_coordinator(node, &report);
-                }
-            }
-            CoreEvent::Stopped => {
-                process.stopped += 1;
-                if process.stopped == process.cores.len() {
-                    self.world.reject_late_requests(node);
-                    self.world.end_node(&mut self.checkers, node, Crash::Process);
-                }
-            }
-            CoreEvent::Failed(failure) => {
-                process.is_ending = true;
-                let saw_errors = disk.errors > process.disk_errors_before;
-                self.world.rare_events.failed_cores += 1;
-                self.world.on_failure(node, me, &failure, saw_errors);
-            }
-            CoreEvent::Leader { .. } => {}
-        }
     }
 }

@@ -12,7 +12,7 @@
 //! handshake must succeed (`hellos.rs`).
 //!
 //! `Network` has no access to the event queue. It collects its output in `scheduled` and `deliveries`, which
-//! `Cluster::pump_network` drains.
+//! `World::pump_network` drains.
 
 use crate::world::clock::{MS, US};
 use bytes::Bytes;

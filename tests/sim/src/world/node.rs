@@ -1,5 +1,5 @@
 //! A simulated node. `Node` holds what survives a restart, such as the disk. `Process` holds what does not: the
-//! cores and everything else in memory. `lifecycle.rs` starts and ends processes.
+//! cores and everything else in memory. `cluster/processes.rs` starts processes, and `lifecycle.rs` ends them.
 
 use crate::operator::elastic::REPORT_EVERY_NS;
 use crate::plan::{MetaShardMode, RunPlan};

@@ -1,8 +1,8 @@
 //! [`Volume`]: a node's whole data directory as a file system, on which the product's code makes its system calls.
 //!
 //! The boot record, the WAL and the snapshots are in the [`Disk`] itself, where the checkers and the faults know each
-//! sector. All other files are in its [`StoreFiles`](crate::world::store::StoreFiles). A file system cannot borrow the disk,
-//! so the disk moves into a shared [`DiskSlot`] while the product's code runs.
+//! sector. All other files are in its [`StoreFiles`](crate::world::store::StoreFiles). A file system cannot borrow the
+//! disk, so the disk moves into a shared [`DiskSlot`] while the product's code runs.
 
 use super::{Content, DirChange, Disk, DiskPath, DiskProfile, Inode, parent};
 use crate::world::content::{SECTOR, SECTOR_U64};
