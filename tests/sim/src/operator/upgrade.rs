@@ -1,0 +1,63 @@
+//! A rolling upgrade from release 0.4, in combined runs. The operator tries to finish the upgrade at random times,
+//! including while one founder still reports 0.4. The cluster version must never exceed the release of any member.
+//!
+//! All nodes run the current code, and differ only in the release that their hellos report. A real 0.4 node would
+//! never raise the version to 0.5, so a simulated one counts as upgraded as soon as it leads the meta shard.
+
+use crate::checker::Violation;
+use crate::plan::RunPlan;
+use crate::world::World;
+use floe_core::placement::{Change, ClusterVersion, MemberState};
+use floe_shard::ShardId;
+
+/// The founder that is upgraded last.
+#[derive(Default)]
+pub(crate) struct Upgrade {
+    /// Its index, for as long as it runs release 0.4.
+    laggard: Option<usize>,
+    /// It is upgraded once it has started this many times.
+    starts: u64,
+}
+
+impl Upgrade {
+    pub(crate) fn new(plan: &RunPlan) -> Self {
+        let has_laggard = plan.is_combined && plan.seed.is_multiple_of(2);
+        Self { laggard: has_laggard.then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
+    }
+
+    /// The release that a node names in its hellos.
+    pub(crate) fn release_of(&self, world: &World, node: usize) -> ClusterVersion {
+        if self.laggard == Some(node) { ClusterVersion::V0_4 } else { world.plan.release_at(world.now()) }
+    }
+
+    /// Follows the upgrade after a step of `node`, and checks that node's copy of the registry.
+    pub(crate) fn observe_upgrade(&mut self, world: &World, node: usize) -> Result<(), Violation> {
+        let Some(laggard) = self.laggard else { return Ok(()) };
+        let id = world.nodes[laggard].id;
+        let leads_meta = world.multis().any(|(host, multi)| {
+            host.id == id && multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
+        });
+        if leads_meta || world.nodes[laggard].incarnation >= self.starts {
+            self.laggard = None;
+            return Ok(());
+        }
+        let Some(registry) = world.nodes[node].cluster_state().and_then(|state| state.registry()) else {
+            return Ok(());
+        };
+        let version = registry.cluster_version();
+        let is_member = registry
+            .node(id.0)
+            .is_some_and(|record| !matches!(record.state, MemberState::Evicted | MemberState::Gone));
+        if is_member && version > ClusterVersion::V0_4 {
+            let detail = format!("the cluster version is {version}, but {id} runs release 0.4");
+            return Err(Violation::new("cluster version", detail));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn maybe_request_finish_upgrade(world: &mut World) {
+    if world.plan.is_combined && world.faults_enabled && world.random.percent(30) {
+        world.request_change(Change::FinishUpgrade);
+    }
+}
