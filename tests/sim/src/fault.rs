@@ -469,7 +469,7 @@ fn begin_restarting_lease_followers(world: &mut World, leader: usize, duration_n
     let mut others: Vec<usize> = (0..world.nodes.len()).filter(|node| *node != leader).collect();
     world.random.shuffle(&mut others);
     let first_follower = others.swap_remove(0);
-    world.part(leader, first_follower, duration_ns);
+    world.partition_pair(leader, first_follower, duration_ns);
     let after = world.random.between(timeout / 2, 2 * timeout);
     world.queue.after(after, Event::RestartLeaseFollowers(leader, others, duration_ns));
 }
@@ -485,7 +485,7 @@ pub(crate) fn restart_followers(
         return;
     }
     for &node in followers {
-        world.part(leader, node, duration_ns);
+        world.partition_pair(leader, node, duration_ns);
         let downtime_ns = world.random.skewed(5 * MS);
         if world.random.percent(50) {
             // With another core count, the promise is recorded only in the WAL streams of the former cores.

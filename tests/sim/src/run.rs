@@ -84,10 +84,10 @@ pub fn run(plan: RunPlan) -> Report {
 /// Adds the shards that have no leader or a corrupt replica to a liveness violation, because they are its usual cause.
 fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violation {
     if violation.property == "liveness" {
-        let shards = BTreeSet::from_iter(cluster.world.multis().flat_map(|(_, multi)| multi.shards()));
+        let shards = BTreeSet::from_iter(cluster.world.multi_rafts().flat_map(|(_, multi)| multi.shards()));
         for shard in shards {
             if cluster.world.leader(shard).is_none()
-                || cluster.world.multis().any(|(_, multi)| multi.is_damaged(shard))
+                || cluster.world.multi_rafts().any(|(_, multi)| multi.is_damaged(shard))
             {
                 violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.world.describe(shard));
             }
@@ -165,7 +165,7 @@ impl Cluster {
     /// Returns a liveness violation if that takes longer than a minute.
     pub fn wait_until_started(&mut self) -> Result<(), Violation> {
         let started = self.run_until(START_NS_MAX, |cluster| {
-            cluster.world.nodes.iter().all(|node| node.is_started() || node.is_condemned)
+            cluster.world.nodes.iter().all(|node| node.is_started() || node.is_retired)
                 && cluster.world.is_connected()
         })?;
         if started {
@@ -286,7 +286,7 @@ impl Cluster {
             let states = cluster.world.states(shard);
             let members = cluster.world.descriptor(shard).replicas;
             let is_live = |place: &&ReplicaPlace| {
-                !cluster.world.nodes[index(place.node)].is_condemned
+                !cluster.world.nodes[index(place.node)].is_retired
                     && !cluster.wipes.is_lost(shard, place.replica)
             };
             let nodes: Vec<_> = members.iter().filter(is_live).map(|place| place.node).collect();

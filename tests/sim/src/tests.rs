@@ -33,7 +33,7 @@ fn membership_counts_as_changing_until_a_committed_change_is_applied() -> Result
     let is_open = |cluster: &mut Cluster| {
         cluster
             .world
-            .multis()
+            .multi_rafts()
             .filter_map(|(_, multi)| multi.raft(S1))
             .any(|raft| raft.membership_index() > raft.commit())
     };
@@ -60,12 +60,9 @@ fn membership_counts_as_changing_while_an_abandoned_change_waits() -> Result<(),
     cluster.start_clients();
     cluster.run_for(2 * SEC)?;
     cluster.request_membership_change(4, S1, vec![seat(4, Seat::Voter), seat(3, Seat::Vacant)], false);
-    assert!(
-        cluster.run_until(SEC, |cluster| cluster
-            .world
-            .multis()
-            .any(|(_, multi)| multi.has_waiting_change(S1)))?
-    );
+    assert!(cluster.run_until(SEC, |cluster| {
+        cluster.world.multi_rafts().any(|(_, multi)| multi.has_waiting_change(S1))
+    })?);
     cluster.world.end_node(&mut cluster.checkers, 4, Crash::Process);
     assert!(cluster.run_until(SEC, |cluster| !cluster.workload.has_operator_requests_in_flight())?);
     assert!(is_membership_changing(&cluster.world, &cluster.workload,));
@@ -91,7 +88,7 @@ fn checker_sees_a_commit_while_its_replica_waits_for_a_turn() -> Result<(), Viol
     cluster.require_new_writes()?;
     cluster.start_clients();
     let is_done = cluster.run_until(60 * SEC, |cluster| {
-        let commit = cluster.world.multis().find_map(|(_, multi)| multi.raft(S1)).unwrap().commit();
+        let commit = cluster.world.multi_rafts().find_map(|(_, multi)| multi.raft(S1)).unwrap().commit();
         assert!(cluster.checkers.safety.committed(S1, commit).is_some(), "entry {commit} is missed");
         cluster.workload.clients.counts.begun > 1000
     })?;
@@ -127,7 +124,7 @@ fn node_that_joins_just_before_a_loss_is_lost_too() -> Result<(), Violation> {
         cluster.join();
         cluster.lose_and_recover()?;
         if let Some(node) = cluster.world.nodes.get(newcomer) {
-            assert!(node.is_condemned, "seed {seed}");
+            assert!(node.is_retired, "seed {seed}");
             return Ok(());
         }
     }
@@ -158,7 +155,7 @@ fn node_that_joins_after_a_loss_is_surveyed_or_abandons_its_join() -> Result<(),
         cluster.recover_and_check(lost)?;
         cluster.run_for(10 * SEC)?;
         assert_eq!(cluster.world.nodes.len(), nodes_after);
-        assert!(cluster.world.nodes[lost.len()..].iter().all(|node| node.papers.recovery.is_some()));
+        assert!(cluster.world.nodes[lost.len()..].iter().all(|node| node.identity.recovery.is_some()));
     }
     Ok(())
 }
@@ -255,7 +252,7 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
     let is_empty = |node: &usize| {
         cluster
             .world
-            .multis()
+            .multi_rafts()
             .all(|(at, multi)| at.id != cluster.world.nodes[*node].id || multi.replica_count() == 0)
     };
     let bystander = (0..7).find(is_empty).unwrap();
@@ -298,7 +295,7 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
     let has_flushed = |cluster: &mut Cluster| {
         cluster
             .world
-            .multis()
+            .multi_rafts()
             .filter_map(|(_, multi)| multi.status(S1))
             .any(|status| status.is_leader && status.flushed.index > 10)
     };
@@ -314,7 +311,7 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
     let is_sending = |cluster: &mut Cluster| {
         let mut peers = cluster
             .world
-            .multis()
+            .multi_rafts()
             .filter_map(|(_, multi)| multi.raft(S1))
             .flat_map(|raft| raft.status().peers);
         peers.any(|peer| peer.state == FeedState::Snapshot)

@@ -188,7 +188,7 @@ impl Workload {
     }
 
     /// Allocates a new client id for one of the operator's requests.
-    pub(crate) fn operator(&mut self) -> ClientId {
+    pub(crate) fn next_operator_client(&mut self) -> ClientId {
         self.operators += 1;
         FIRST_OPERATOR_CLIENT + self.operators
     }
@@ -219,7 +219,7 @@ impl Workload {
         shard: ShardId,
         to: NodeId,
     ) {
-        let client = self.operator();
+        let client = self.next_operator_client();
         let call = self.clients.transfer(world.queue.now(), client, shard, to);
         self.send_call(world, checkers, client, node, call);
     }
@@ -234,7 +234,7 @@ impl Workload {
         changes: Vec<MemberChange>,
         force: bool,
     ) -> ClientId {
-        let client = self.operator();
+        let client = self.next_operator_client();
         let now = world.now();
         world.trace.note(now, &[25, shard.0, changes.len() as u64], || {
             format!("ask node {} for members of {shard}: {changes:?}, force {force}", node + 1)

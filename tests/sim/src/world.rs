@@ -204,8 +204,7 @@ impl World {
     }
 
     pub(crate) fn is_lost_node(&self, node: NodeId) -> bool {
-        self.nodes.get(index(node)).is_none_or(|node| node.is_condemned)
-            || self.damaged.contains(&index(node))
+        self.nodes.get(index(node)).is_none_or(|node| node.is_retired) || self.damaged.contains(&index(node))
     }
 
     fn accepts_clients(&self, node: usize) -> bool {

@@ -14,7 +14,7 @@ use floe_shard::CoreAddr;
 impl Cluster {
     /// Starts a node's process from the contents of its disk, unless the node is retired.
     pub fn start_node(&mut self, node: usize) {
-        if self.world.nodes[node].is_condemned {
+        if self.world.nodes[node].is_retired {
             return;
         }
         let now = self.now();

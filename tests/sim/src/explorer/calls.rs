@@ -68,11 +68,11 @@ impl CallKind {
         match self {
             Self::Transaction => client.transact().await,
             Self::RetriedTransaction => calls::any(client).await,
-            Self::Batch => client.write_across().await,
+            Self::Batch => client.write_cross_shard_batch().await,
             Self::Queue => queue::any(client).await,
             Self::Read => {
                 for _ in 0..3 {
-                    client.read_plainly().await;
+                    client.read_outside_transaction().await;
                 }
             }
             Self::Snapshot if client.below(2) == 0 => client.snapshot(KeyRange::all()).await,

@@ -45,7 +45,7 @@ impl Effects {
             let deleted = checkers.history.on_written(now, version, &range, &expiry::rows_of(&*rows, &range));
             for (key, _) in deleted.into_iter().filter(|(key, _)| key.starts_with(expiry::PREFIX)) {
                 if let Some(row) =
-                    checkers.history.row_at(&key, version - 1).filter(|it| it.version > swept_through)
+                    checkers.history.row_at(&key, version - 1).filter(|row| row.version > swept_through)
                 {
                     checkers.fail("never early", format!("{key:?} is swept at version {}", row.version));
                 }

@@ -5,7 +5,7 @@
 //! repeated after each split, merge and change of leader.
 
 use super::leader::Input;
-use super::requests::BROKEN;
+use super::requests::DISCONNECTED;
 use super::scheduler::{Disturbance, DisturbanceKind, Lane, Target};
 use super::{Event, Explorer, NODES};
 use crate::workload::transactions::{expiry, workload};
@@ -69,7 +69,7 @@ impl Explorer {
     pub(super) fn disturb(&mut self, Disturbance { number, kind, target, mut random }: Disturbance) {
         // Usually strike the shard whose event was the trigger, because something is going on there.
         let shards = Vec::from_iter(self.invariants.serving());
-        let trigger = shards.iter().find(|it| Target::Shard(it.shard) == target && random.percent(70));
+        let trigger = shards.iter().find(|shard| Target::Shard(shard.shard) == target && random.percent(70));
         let Some(descriptor) = trigger.or(shards.get(random.index(shards.len().max(1)))).copied().cloned()
         else {
             return;
@@ -118,7 +118,7 @@ impl Explorer {
         let machine = (self.machines)(shard);
         let leader = self.leaders.get_mut(&shard).expect("leaders are never removed");
         for id in leader.replace(self.scheduler.now(), &self.nodes[node], machine, random) {
-            self.respond(id, Target::Shard(shard), BROKEN);
+            self.respond(id, Target::Shard(shard), DISCONNECTED);
         }
         self.request_turn(shard);
         self.repeat_tasks();
@@ -132,11 +132,11 @@ impl Explorer {
     /// Gives the next order for a goal, as the placement driver would, unless the goal is reached or given up.
     pub(super) fn pursue(&mut self, goal: Goal, tries: u32) {
         let find = |is_wanted: &dyn Fn(&Descriptor) -> bool| {
-            self.invariants.serving().find(|it| is_wanted(it)).cloned()
+            self.invariants.serving().find(|shard| is_wanted(shard)).cloned()
         };
         let is_open = match &goal {
             _ if tries == 0 => false,
-            Goal::Split(key) => find(&|it| it.range.is_parted_by(key)).is_some_and(|parent| {
+            Goal::Split(key) => find(&|shard| shard.range.is_parted_by(key)).is_some_and(|parent| {
                 self.operator.last_shard += 1;
                 let child = ShardId(self.operator.last_shard);
                 let split =
@@ -145,11 +145,15 @@ impl Explorer {
                 true
             }),
             Goal::Merge(key) => {
-                let pair = find(&|it| it.range.end == key).zip(find(&|it| it.range.start == key));
-                pair.filter(|_| !key.is_empty()).is_some_and(|(left, right)| {
+                let pair = find(&|shard| shard.range.end == key).zip(find(&|shard| shard.range.start == key));
+                if let Some((left, right)) = pair
+                    && !key.is_empty()
+                {
                     self.start_task(right.shard, 0, Task::Freeze([left, right].into()));
                     true
-                })
+                } else {
+                    false
+                }
             }
         };
         if is_open {

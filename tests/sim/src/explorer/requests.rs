@@ -16,7 +16,7 @@ use floe_shard::{CommandHead, LeaderRequest, Refusal, RequestId, ShardId, Unknow
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
+pub(super) const DISCONNECTED: Reply = Reply::Unknown(UnknownReason::Disconnected);
 /// A request stops waiting for a lock this long before its deadline.
 const WITHDRAW_MARGIN_NS: Nanos = 100 * MS;
 /// Printed requests and replies are cut off at this length.
@@ -92,13 +92,18 @@ impl Explorer {
         let timeout_ns = request.deadline.saturating_sub(self.scheduler.now());
         let message = Message::Request { id, target, op: request.op.clone(), timeout_ns };
         let lane = Lane { target, kind: request.kind, is_response: false };
-        self.scheduler.message(lane, Event::Message(message), Event::Message(Message::Response(id, BROKEN)));
+        self.scheduler.message(
+            lane,
+            Event::Message(message),
+            Event::Message(Message::Response(id, DISCONNECTED)),
+        );
     }
 
     pub(super) fn respond(&mut self, id: RequestId, target: Target, reply: Reply) {
         let Some(request) = self.requests.open.get(&id) else { return };
         let lane = Lane { target, kind: request.kind, is_response: true };
-        let [response, broken] = [reply, BROKEN].map(|reply| Event::Message(Message::Response(id, reply)));
+        let [response, broken] =
+            [reply, DISCONNECTED].map(|reply| Event::Message(Message::Response(id, reply)));
         self.scheduler.message(lane, response, broken);
     }
 

@@ -62,7 +62,7 @@ impl FaultInjector {
         let commits = |(host, multi): (&Node, &MultiRaft)| {
             index(host.id) == node && multi.raft(shard).is_some_and(|raft| raft.commit() > before)
         };
-        if world.multis().any(commits) {
+        if world.multi_rafts().any(commits) {
             self.watched_new_leader = None;
             world.queue.after(0, Event::FailNewLeader(node));
         }
@@ -116,7 +116,7 @@ pub(crate) fn crash_after_snapshot_install(world: &mut World, checkers: &mut Rep
 /// Finds a leader on this node that has not yet committed an entry of its own term. Returns the node, the shard
 /// and its commit index.
 fn find_new_leader(world: &World, node: usize) -> Option<(usize, ShardId, Index)> {
-    let here = world.multis().filter(|(host, _)| index(host.id) == node);
+    let here = world.multi_rafts().filter(|(host, _)| index(host.id) == node);
     let rafts =
         here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?))));
     let is_new = |raft: &Raft| raft.is_leader() && raft.term_at(raft.commit()) != Some(raft.term());

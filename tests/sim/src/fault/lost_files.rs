@@ -21,7 +21,7 @@ const OLDER: &str = "is replaced by an older copy";
 pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node: usize, down: Nanos) {
     // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
     let has_settled = world.nodes[node].disk.has_settled();
-    if world.nodes[node].is_condemned || !has_settled {
+    if world.nodes[node].is_retired || !has_settled {
         return;
     }
     world.count_fault(FaultKind::LostFiles, node);
@@ -41,7 +41,7 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
     disk.has_lost_files = true;
     let what = match (world.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
         (2, Some(older)) => {
-            disk.store_files.put_back(path, older);
+            disk.store_files.restore_copy(path, older);
             OLDER
         }
         (2.., _) => {
@@ -59,7 +59,7 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
         }
     };
     // A node that has forgotten its latest starts cannot tell that the rest of its directory is up to date.
-    world.nodes[node].papers.is_copy |= path == peers::FILE && what == OLDER;
+    world.nodes[node].identity.is_copy |= path == peers::FILE && what == OLDER;
     world.stores.on_corrupted();
     world.trace.note(world.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));
 }

@@ -34,7 +34,7 @@ pub(crate) fn copy_directory(
     node: usize,
     duration_ns: Nanos,
 ) {
-    if world.nodes[node].copy.is_some() || world.nodes[node].is_condemned {
+    if world.nodes[node].copy.is_some() || world.nodes[node].is_retired {
         return;
     }
     world.crash_node(checkers, node, Crash::Process, MS);
@@ -50,7 +50,7 @@ pub(crate) fn advance_older_copy(
     node: usize,
     step: OlderCopyStep,
 ) {
-    if !world.faults_enabled || world.nodes[node].is_condemned {
+    if !world.faults_enabled || world.nodes[node].is_retired {
         world.nodes[node].copy = None;
         return;
     }
@@ -65,11 +65,11 @@ pub(crate) fn advance_older_copy(
             world.isolate(other, 2 * timeout);
             world.queue.after(2 * timeout, Event::OlderCopy(node, OlderCopyStep::Restore));
         }
-        OlderCopyStep::Restore => put_back(world, checkers, elastic, node, 4 * timeout),
+        OlderCopyStep::Restore => restore_copy(world, checkers, elastic, node, 4 * timeout),
     }
 }
 
-fn put_back(
+fn restore_copy(
     world: &mut World,
     checkers: &mut ReplicaCheckers,
     elastic: &Elastic,
@@ -94,8 +94,8 @@ fn put_back(
     world.end_node(checkers, node, Crash::Process);
     let now = world.now();
     world.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
-    world.nodes[node].disk.put_back(disk);
-    world.nodes[node].papers = papers.into_restored_copy();
+    world.nodes[node].disk.restore_copy(disk);
+    world.nodes[node].identity = papers.into_restored_copy();
     world.nodes[node].boot_epoch.clear();
 
     let shard = world.shards[world.random.index(world.shards.len())].shard;
@@ -109,7 +109,7 @@ fn put_back(
 /// Whether every other node has recorded a start of this node that the copy does not know.
 fn is_known_to_all(world: &World, node: usize) -> bool {
     let Some((_, copy)) = &world.nodes[node].copy else { return false };
-    let is_live_peer = |other: &usize| *other != node && !world.nodes[*other].is_condemned;
+    let is_live_peer = |other: &usize| *other != node && !world.nodes[*other].is_retired;
     let mut known = (0..world.nodes.len()).filter(is_live_peer).map(|other| world.hello(other, node).known);
     known.all(|start| start != 0 && !copy.incarnations.knows(start))
 }

@@ -21,13 +21,13 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
     let node = world.random.index(world.nodes.len());
     let has_voters =
         |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
-    let corrupt = world.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
+    let corrupt = world.multi_rafts().filter(|(_, multi)| multi.is_damaged(shard)).count();
     // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
     let is_allowed =
         !world.has_older_nodes() && world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
     if is_allowed
         && corrupt <= usize::from(world.plan.is_combined)
-        && world.multis().all(|(_, multi)| has_voters(multi))
+        && world.multi_rafts().all(|(_, multi)| has_voters(multi))
     {
         let now = world.now();
         world.trace.note(now, &[25, node as u64, shard.0], || {
@@ -52,7 +52,8 @@ pub(crate) fn maybe_retire_unrepairable_node(world: &mut World, node: usize) {
 /// and restart its node. The simulator only marks replicas as corrupt, so the restart alone does that.
 pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaCheckers) {
     for shard in Vec::from_iter(world.shard_ids()) {
-        let replicas = world.multis().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
+        let replicas =
+            world.multi_rafts().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
         let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_damaged(shard)));
         if let [(id, _, raft), _, ..] = lost[..]
             && 2 * lost.len() >= raft.membership().voters.len()
@@ -68,13 +69,13 @@ fn may_have_lost_data(world: &World) -> bool {
 }
 
 fn may_lack_a_node(world: &World) -> bool {
-    may_have_lost_data(world) || world.nodes.iter().any(|node| node.is_condemned)
+    may_have_lost_data(world) || world.nodes.iter().any(|node| node.is_retired)
 }
 
 /// Whether the node has a corrupt replica that too few other replicas may be left to repair. A restart clears
 /// the mark.
 pub(super) fn has_unrepairable_replica(world: &World, node: usize) -> bool {
-    let mut own = world.multis().filter(|(host, _)| host.id == world.nodes[node].id);
+    let mut own = world.multi_rafts().filter(|(host, _)| host.id == world.nodes[node].id);
     own.any(|(_, multi)| multi.damaged_replicas() > 0)
         && (may_lack_a_node(world) || saw_disk_errors(world, node))
 }

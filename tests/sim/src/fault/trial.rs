@@ -154,7 +154,7 @@ impl Cluster {
         // that one.
         let majority = group.followers.len().div_ceil(2) + 1;
         for &node in &group.followers[1..majority] {
-            self.world.part(group.leader, node, LONG_NS);
+            self.world.partition_pair(group.leader, node, LONG_NS);
         }
         for &node in &group.followers[majority..] {
             self.world.isolate(node, LONG_NS);
@@ -216,7 +216,7 @@ impl Cluster {
         for (one, other) in
             (0..self.world.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other)))
         {
-            self.world.part(
+            self.world.partition_pair(
                 one,
                 other,
                 if [one, other].contains(&group.leader) { lapse_ns } else { LONG_NS },
@@ -307,7 +307,7 @@ fn timeout_ns(world: &World) -> Nanos {
 fn write_to(world: &mut World, checkers: &ReplicaCheckers, workload: &mut Workload, group: &TrialGroup) {
     let descriptor = world.shards.iter().find(|descriptor| descriptor.shard == group.shard);
     if let Some(key) = descriptor.and_then(|descriptor| workload.clients.keys_of_shard(descriptor).last()) {
-        let client = workload.operator();
+        let client = workload.next_operator_client();
         let call = workload.clients.put(world.queue.now(), client, key);
         workload.send_call(world, checkers, client, group.leader, call);
     }

@@ -98,7 +98,7 @@ impl Wipes {
         let outdated = world.shards.iter().map(|shard| world.descriptor(shard.shard)).collect();
         self.outdated.insert(node, outdated);
         for shard in world.shard_ids() {
-            let here = world.multis().filter(|(host, _)| host.id == id);
+            let here = world.multi_rafts().filter(|(host, _)| host.id == id);
             let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
             let initial_shards = world.shards.iter().find(|initial_shards| initial_shards.shard == shard);
             let descriptor = world.newest_descriptor(shard).or(initial_shards);
@@ -123,7 +123,7 @@ impl Wipes {
         world.nodes[node].disk.errors = full.errors;
         world.nodes[node].boot_epoch.clear();
         checkers.recovery.forget(id);
-        world.nodes[node].papers.wipe();
+        world.nodes[node].identity.wipe();
         let incarnation = world.nodes[node].incarnation;
         world.queue.after(downtime_ns, Event::Restart(node, incarnation));
     }
@@ -290,7 +290,7 @@ impl Cluster {
         let mut have_all_forgotten = true;
         for other in others {
             if can_forget(self, other) {
-                self.world.nodes[other].papers.incarnations.forget(id);
+                self.world.nodes[other].identity.incarnations.forget(id);
                 self.world.nodes[other].save_peers();
             } else {
                 have_all_forgotten = false;
@@ -337,7 +337,7 @@ fn request_evict_or_add(
 
 /// Whether any replica on a node has a descriptor that satisfies `wanted`.
 fn has_descriptor_matching(world: &World, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
-    let here = world.multis().filter(|(host, _)| index(host.id) == node);
+    let here = world.multi_rafts().filter(|(host, _)| index(host.id) == node);
     let mut descriptors =
         here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
     descriptors.any(wanted)
@@ -361,7 +361,7 @@ fn is_meta_shard_settled(world: &World) -> bool {
     let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
     registry.moves().next().is_none()
         && registry.splits().next().is_none()
-        && world.multis().filter(is_current).count() == meta.replicas.len()
+        && world.multi_rafts().filter(is_current).count() == meta.replicas.len()
 }
 
 /// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
@@ -369,7 +369,7 @@ pub(crate) fn is_membership_changing(world: &World, workload: &Workload) -> bool
     let epoch = |shard| world.descriptor(shard).epoch.membership;
     let is_behind = |shard: ShardId| {
         let epoch = epoch(shard);
-        world.multis().any(|(_, multi)| {
+        world.multi_rafts().any(|(_, multi)| {
             let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
                 return false;
             };

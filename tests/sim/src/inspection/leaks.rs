@@ -86,7 +86,7 @@ impl Cluster {
 
 /// Whether some node or replica is permanently lost.
 fn has_absent_member(world: &World, wipes: &Wipes) -> bool {
-    world.nodes.iter().any(|node| node.is_condemned)
+    world.nodes.iter().any(|node| node.is_retired)
         || world
             .shards
             .iter()

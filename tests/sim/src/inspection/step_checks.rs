@@ -201,7 +201,7 @@ impl ReplicaCheckers {
             // A new leader may be elected while another node still serves reads, even from a view that a destroyed
             // replica has published.
             if has_new_leader {
-                for (host, other) in world.multis() {
+                for (host, other) in world.multi_rafts() {
                     self.check_lease_is_exclusive(world, index(host.id), other, shard)?;
                 }
             }
@@ -239,8 +239,9 @@ impl ReplicaCheckers {
         if may_have_lost_wal_data(world, node) || world.disaster_phase.is_recovery_started {
             return self.recovery.forget(id);
         }
-        let is_here =
-            |shard: ShardId| world.multis().any(|(host, multi)| host.id == id && multi.raft(shard).is_some());
+        let is_here = |shard: ShardId| {
+            world.multi_rafts().any(|(host, multi)| host.id == id && multi.raft(shard).is_some())
+        };
         let was_removed =
             |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
         let is_lost = |&(shard, replica): &_| {

@@ -50,13 +50,19 @@ impl Cluster {
         if self.world.has_older_nodes() {
             return Ok(());
         }
-        let shards = healthy_shards(&self.world, &self.wipes);
+        let mut shards = healthy_shards(&self.world, &self.wipes);
+        let mut listed_at = self.now();
         let quiet_ns = QUIET_INTERVALS * self.world.plan.shard.raft.heartbeat_interval_ns;
         let within = ACTIVITY_NS_MAX + LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
         // The time of the last sign of activity, and the shard that caused it.
         let mut active_at = self.now();
         let mut last_activity = None;
         let is_quiet = self.run_until(within, |cluster| {
+            // A change of members that was still in flight may have put a replica on a node that is gone.
+            if cluster.now() >= listed_at + within / 2 {
+                listed_at = cluster.now();
+                shards = healthy_shards(&cluster.world, &cluster.wipes);
+            }
             let is_due = cluster.now() >= active_at + quiet_ns;
             let mut activity = find_active_shard(&cluster.world, &shards).map(|shard| (shard, "takes turns"));
             if activity.is_none() && is_due {
@@ -97,7 +103,7 @@ pub(crate) fn check_supporters_are_bound(
         .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
     for (id, _) in counted {
         // An older copy of a directory may have forgotten its promise, but its peers reject it.
-        let intact = world.multis().filter(|(host, _)| !world.damaged.contains(&index(host.id)));
+        let intact = world.multi_rafts().filter(|(host, _)| !world.damaged.contains(&index(host.id)));
         let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
         if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
             let detail = format!(
@@ -116,7 +122,7 @@ pub(crate) fn healthy_shards(world: &World, wipes: &Wipes) -> Vec<ShardId> {
     let is_healthy = |shard: &ShardId| {
         let descriptor = world.descriptor(*shard);
         let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
-        let is_gone = |node: usize| world.nodes[node].is_condemned || world.damaged.contains(&node);
+        let is_gone = |node: usize| world.nodes[node].is_retired || world.damaged.contains(&node);
         !wipes.has_lost_member(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || world.is_rejected(id))
     };
     world.shards.iter().map(|descriptor| descriptor.shard).filter(is_healthy).collect()

@@ -83,7 +83,7 @@ impl Disaster {
             return newest_applied_version(world, key);
         }
         let mut newest = 0;
-        for (_, multi) in world.multis() {
+        for (_, multi) in world.multi_rafts() {
             for &Descriptor { shard, .. } in world.shards.iter() {
                 newest = newest.max(self.newest_on_member(checkers, multi, shard, key).unwrap_or(0));
             }
@@ -124,7 +124,7 @@ impl Disaster {
     fn find_unrecovered(&self, world: &World) -> Option<String> {
         let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
         for (multi, glance) in
-            world.multis().flat_map(|(_, multi)| multi.glances().map(move |glance| (multi, glance)))
+            world.multi_rafts().flat_map(|(_, multi)| multi.glances().map(move |glance| (multi, glance)))
         {
             let shard = glance.descriptor.shard;
             if !glance.knows_leader || multi.service(shard) != Some(Service::Serving) {
@@ -165,7 +165,7 @@ impl Cluster {
         self.mark_transactions_in_doubt()?;
         // A meta shard that has kept its majority may have admitted a new node since the loss.
         for node in 0..self.world.nodes.len() {
-            if !self.world.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
+            if !self.world.nodes[node].is_retired && !self.disaster.survivors.contains(&node) {
                 self.disaster.survivors.push(node);
             }
         }
@@ -192,7 +192,7 @@ impl Cluster {
         self.world.rare_events.commits_after_loss = self.world.rare_events.commits - commits;
 
         for (key, survived) in survived_versions {
-            let leader_versions = self.world.multis().flat_map(|(_, multi)| {
+            let leader_versions = self.world.multi_rafts().flat_map(|(_, multi)| {
                 multi.glances().filter_map(|glance| {
                     glance.leads_in.and(version_of(multi, glance.descriptor.shard, &key))
                 })
@@ -228,7 +228,7 @@ impl Cluster {
         self.workload.traffic = Traffic::Load;
         let live_nodes = |cluster: &Self| {
             Vec::from_iter(
-                (0..cluster.world.nodes.len()).filter(|&node| !cluster.world.nodes[node].is_condemned),
+                (0..cluster.world.nodes.len()).filter(|&node| !cluster.world.nodes[node].is_retired),
             )
         };
         let mut lost = live_nodes(self);
@@ -288,14 +288,15 @@ impl Cluster {
     /// Acts as `floe recover`: surveys the survivors and follows the planner's steps until it is done.
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
         let mut options = RecoveryOptions::lost(
-            self.world.nodes.iter().filter(|node| node.is_condemned).map(|node| node.id.0),
+            self.world.nodes.iter().filter(|node| node.is_retired).map(|node| node.id.0),
         );
         let end = self.now() + TIMEOUT_NS;
         let mut recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
         let mut carries_out = None;
         let recovery_failed = |error: RecoveryError| Violation::new("recovery", error.to_string());
         // No replica may reach this term before a plan is executed.
-        let terms = self.world.multis().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
+        let terms =
+            self.world.multi_rafts().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
             let round = self.world.random.next_u64();
@@ -394,7 +395,7 @@ impl Cluster {
                 if !self.world.nodes[node].save_cluster_notes()
                     && let Some(plan) = state.unsaved_plan()
                 {
-                    self.world.nodes[node].papers.recovery = Some(plan.clone());
+                    self.world.nodes[node].identity.recovery = Some(plan.clone());
                     state.on_plan_saved(plan, self.now());
                 }
                 match state
@@ -434,10 +435,10 @@ impl Cluster {
 fn newest_applied_version(world: &World, key: &Key) -> u64 {
     let is_removed = |shard, id| {
         world
-            .multis()
+            .multi_rafts()
             .any(|(_, multi)| multi.descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id)))
     };
-    let versions = world.multis().flat_map(|(_, multi)| {
+    let versions = world.multi_rafts().flat_map(|(_, multi)| {
         let members = multi
             .shards()
             .filter(|&shard| multi.raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));

@@ -64,7 +64,7 @@ impl Elastic {
         let id = world.nodes[node].id.0;
         let active = active_nodes(world);
         match kind {
-            FaultKind::Join if world.nodes.iter().filter(|node| !node.is_condemned).count() < NODES_MAX => {
+            FaultKind::Join if world.nodes.iter().filter(|node| !node.is_retired).count() < NODES_MAX => {
                 self.join(world)
             }
             FaultKind::Drain if active.len() > 2 && world.random.percent(80) => {
@@ -84,9 +84,7 @@ impl Elastic {
                 });
             }
             FaultKind::LongOutage => world.crash_node(checkers, node, Crash::Power, 2 * SEC + duration_ns),
-            FaultKind::PermanentLoss
-                if may_lose_a_node(world, checkers) && !world.nodes[node].is_condemned =>
-            {
+            FaultKind::PermanentLoss if may_lose_a_node(world, checkers) && !world.nodes[node].is_retired => {
                 self.lose_node(world, checkers, wipes, node, duration_ns)
             }
             FaultKind::IsolatePlacementDriver => {
@@ -159,14 +157,14 @@ impl Elastic {
         let epoch = world.nodes[node].boot_epoch.values().max().copied();
         let knows = |other: &Node| {
             other
-                .papers
+                .identity
                 .registry
                 .as_ref()
                 .and_then(|copy| copy.node(id.0))
                 .map(|record| record.node_info.boot_epoch)
                 == epoch
         };
-        !self.is_joining && world.nodes.iter().filter(|other| !other.is_condemned).all(knows)
+        !self.is_joining && world.nodes.iter().filter(|other| !other.is_retired).all(knows)
     }
 
     /// Makes one more node join, unless a join is already in progress.
@@ -194,7 +192,7 @@ impl Elastic {
             return Ok(());
         };
         if world.steps.is_multiple_of(8) && !world.nodes[node].save_cluster_notes() {
-            world.nodes[node].papers.registry = Some(registry.clone());
+            world.nodes[node].identity.registry = Some(registry.clone());
         }
         for order in registry.moves() {
             checkers.moves.record_order(order);
@@ -239,7 +237,7 @@ impl Cluster {
                     Disk::new(self.world.random.fork(), self.world.plan.disk.clone()),
                     self.world.random.fork(),
                 );
-                node.papers.registry = Some(Arc::new(registry));
+                node.identity.registry = Some(Arc::new(registry));
                 if let Some(address) = self.world.maybe_take_dead_address() {
                     node.address = address;
                 }
@@ -282,8 +280,9 @@ pub(crate) fn remove_guests(world: &mut World, checkers: &ReplicaCheckers, workl
 pub(crate) fn may_lose_a_node(world: &World, checkers: &ReplicaCheckers) -> bool {
     let tolerates_a_loss = |shard: ShardId| {
         world.newest_descriptor(shard).is_some_and(|descriptor| {
-            let has_replica =
-                |node| world.multis().any(|(host, multi)| host.id == node && multi.raft(shard).is_some());
+            let has_replica = |node| {
+                world.multi_rafts().any(|(host, multi)| host.id == node && multi.raft(shard).is_some())
+            };
             checkers.safety.members(shard).is_none_or(|members| *members == descriptor.membership())
                 && descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count() >= 3
                 && descriptor

@@ -147,7 +147,7 @@ impl Merges {
     /// Describes a frozen shard that still has a replica, if there is one.
     pub(crate) fn find_unfinished_merge(&self, world: &World) -> Option<String> {
         let is_there = |shard: &&ShardId| {
-            world.multis().any(|(node, multi)| !node.is_condemned && multi.raft(**shard).is_some())
+            world.multi_rafts().any(|(node, multi)| !node.is_retired && multi.raft(**shard).is_some())
         };
         let shard = self.frozen.keys().find(is_there)?;
         Some(format!("{shard} is frozen, but is never removed:\n{}", world.describe(*shard)))

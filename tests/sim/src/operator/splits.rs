@@ -219,13 +219,13 @@ impl Splits {
     fn check_parent_snapshots(&mut self, world: &World, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, process: Some(process), .. } = &world.nodes[node] else { return Ok(()) };
         let workers = || process.cores.iter().map(|core| &core.worker);
-        let multis = || workers().filter_map(|worker| worker.multi());
+        let multi_rafts = || workers().filter_map(|worker| worker.multi());
         let status_and_installs =
             |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
         for parent in workers().flat_map(|worker| worker.turned()) {
             let Some(committed) = self.committed.get(parent) else { continue };
             let Some((ShardStatus { replica, flushed, .. }, installs)) =
-                multis().find_map(|multi| status_and_installs(multi, *parent))
+                multi_rafts().find_map(|multi| status_and_installs(multi, *parent))
             else {
                 continue;
             };
@@ -238,7 +238,7 @@ impl Splits {
                 (before.index + 1..=flushed.index).contains(&split.index) && split.members.contains(&replica)
             };
             for CommittedSplit { child, index, .. } in committed.iter().filter(is_passed) {
-                let status = multis().find_map(|multi| multi.status(*child));
+                let status = multi_rafts().find_map(|multi| multi.status(*child));
                 if status.is_some_and(|status| status.replica == replica && status.applied.index <= *index) {
                     let detail = format!(
                         "{parent} on {id} names a snapshot at {flushed}, and {child} there is still at {index}"
@@ -276,7 +276,7 @@ impl Splits {
         let mut maps = world
             .nodes
             .iter()
-            .filter(|node| !node.is_condemned)
+            .filter(|node| !node.is_retired)
             .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.routing_table.map())));
         // Do not compare range epochs, because only callers learn the epoch that a cancellation has raised.
         let knows = |map: &ShardMap, shard: &Descriptor| {

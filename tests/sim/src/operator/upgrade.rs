@@ -34,7 +34,7 @@ impl Upgrade {
     pub(crate) fn observe_upgrade(&mut self, world: &World, node: usize) -> Result<(), Violation> {
         let Some(laggard) = self.laggard else { return Ok(()) };
         let id = world.nodes[laggard].id;
-        let leads_meta = world.multis().any(|(host, multi)| {
+        let leads_meta = world.multi_rafts().any(|(host, multi)| {
             host.id == id && multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
         });
         if leads_meta || world.nodes[laggard].incarnation >= self.starts {

@@ -446,7 +446,7 @@ impl Cluster {
             Vec::from_iter(
                 cluster
                     .world
-                    .multis()
+                    .multi_rafts()
                     .map(|(node, multi)| (node.id, multi.lock_stats()))
                     .filter(|(_, stats)| stats.table_bytes + stats.optimistic_bytes > 0),
             )

@@ -136,7 +136,7 @@ impl World {
     ///
     /// Returns false, and does nothing, if no node may change its address.
     pub(crate) fn change_addresses(&mut self, checkers: &mut ReplicaCheckers, downtime_ns: Nanos) -> bool {
-        let may_move = |node: &&Node| !node.is_condemned && !self.plan.is_listed_founder(node.id);
+        let may_move = |node: &&Node| !node.is_retired && !self.plan.is_listed_founder(node.id);
         let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
         if moving.is_empty() {
             return false;
@@ -170,7 +170,7 @@ impl World {
     /// there.
     pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
         let is_dead =
-            |node: &&mut Node| node.is_condemned && node.process.is_none() && !node.address.is_empty();
+            |node: &&mut Node| node.is_retired && node.process.is_none() && !node.address.is_empty();
         let dead = self.nodes.iter_mut().find(is_dead)?;
         self.random.percent(70).then(|| std::mem::take(&mut dead.address))
     }
@@ -195,7 +195,7 @@ impl World {
         }
 
         let oldest = self.nodes.iter().find(|other| {
-            other.id != id && !other.is_condemned && !self.disaster_phase.returned.contains(&index(other.id))
+            other.id != id && !other.is_retired && !self.disaster_phase.returned.contains(&index(other.id))
         });
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
         self.exchange_lost_nodes(node, &cluster_state, &seeds);
@@ -258,7 +258,7 @@ impl World {
     /// Describes a live node whose address in the registry is wrong, if there is one.
     pub(crate) fn find_wrong_address(&self) -> Option<String> {
         let registry = self.registry.as_ref()?;
-        self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
+        self.nodes.iter().filter(|node| !node.is_retired).find_map(|Node { id, address, .. }| {
             let registered = &registry.node(id.0)?.node_info.address;
             (registered != address)
                 .then(|| format!("{id} is at {address}, and the registry says {registered}"))

@@ -129,7 +129,7 @@ impl Node {
     /// Writes the node's record of its peers to its file. A real node uses no connection before that has succeeded, so
     /// no fault is injected here.
     pub(crate) fn save_peers(&mut self) {
-        let IdentityFiles { incarnations, .. } = &self.papers;
+        let IdentityFiles { incarnations, .. } = &self.identity;
         let Some(Process { directory: Some(directory), .. }) = &mut self.process else { return };
         if directory.peers != *incarnations {
             peers::write(&directory.root, incarnations).expect("no fault is injected");
@@ -149,7 +149,7 @@ impl Node {
             disk.store_files.has_failed()
         });
         if !has_failed && state.lost_reason().is_none() {
-            self.papers.registry = state.registry();
+            self.identity.registry = state.registry();
         }
         true
     }

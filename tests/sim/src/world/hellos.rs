@@ -73,8 +73,8 @@ impl World {
     pub(crate) fn record_directory(&mut self, node: usize) {
         let Hello { node, store_uuid, boot_epoch, .. } = self.hello(node, node);
         for other in self.nodes.iter_mut().filter(|other| other.is_started()) {
-            if let Some(last) = other.papers.last_hellos.get(&node) {
-                other.papers.incarnations.record_again(last, store_uuid, boot_epoch);
+            if let Some(last) = other.identity.last_hellos.get(&node) {
+                other.identity.incarnations.record_again(last, store_uuid, boot_epoch);
             }
             other.save_peers();
         }
@@ -83,7 +83,7 @@ impl World {
     /// Like `hello`, but for a target that may not exist yet.
     pub(crate) fn hello_to(&self, from: usize, target: NodeId) -> Hello {
         let id = self.nodes[from].id;
-        let papers = &self.nodes[from].papers;
+        let papers = &self.nodes[from].identity;
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
         let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());
@@ -98,7 +98,7 @@ impl World {
     fn judge_hello(&self, judge: usize, peer: Hello) -> Result<(), HelloRejection> {
         let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
-        self.nodes[judge].papers.incarnations.check_peer(&own, &peer)?;
+        self.nodes[judge].identity.incarnations.check_peer(&own, &peer)?;
         let record =
             self.nodes[judge].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));
         record.map_or(Ok(()), |record| check_against_registry(&record, &peer))
@@ -130,7 +130,7 @@ impl World {
     /// Tells a node's cluster state that it has rejected a peer's directory, if only the registry objects to it.
     fn report_directory_mismatch(&self, judge: usize, judged: usize) {
         let (own, peer) = (self.hello(judge, judged), self.hello(judged, judge));
-        if self.nodes[judge].papers.incarnations.check_peer(&own, &peer).is_ok()
+        if self.nodes[judge].identity.incarnations.check_peer(&own, &peer).is_ok()
             && let Some(cluster_state) = self.nodes[judge].cluster_state()
         {
             cluster_state.on_directory_mismatch(peer.node);
@@ -184,7 +184,7 @@ impl World {
                     "identity",
                     format!("a node of the same cluster is rejected: {why}"),
                 ));
-            } else if self.nodes[copy].papers.is_copy {
+            } else if self.nodes[copy].identity.is_copy {
                 self.retire_node(copy, why);
             } else {
                 self.record_violation(Violation::new(
@@ -197,8 +197,8 @@ impl World {
 
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
         for (end, hello) in [(ends[0], hellos[1]), (ends[1], hellos[0])] {
-            self.nodes[end].papers.incarnations.record(&hello);
-            self.nodes[end].papers.last_hellos.insert(hello.node, hello);
+            self.nodes[end].identity.incarnations.record(&hello);
+            self.nodes[end].identity.last_hellos.insert(hello.node, hello);
             self.nodes[end].save_peers();
         }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {

@@ -74,7 +74,7 @@ impl World {
     }
 
     pub(crate) fn send_to_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
-        let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
+        let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_retired).collect();
         let now = self.now();
         let node = *self.random.pick(&nodes);
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));

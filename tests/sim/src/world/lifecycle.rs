@@ -108,7 +108,7 @@ impl World {
 
     /// Takes a node down permanently, for example because it has reported corrupt or outdated data.
     pub(crate) fn retire_node(&mut self, node: usize, why: String) {
-        if std::mem::replace(&mut self.nodes[node].is_condemned, true) {
+        if std::mem::replace(&mut self.nodes[node].is_retired, true) {
             return; // Another core has already reported it.
         }
         let now = self.now();

@@ -137,13 +137,13 @@ pub struct Node {
     /// No core takes a step before this.
     pub paused_until: Nanos,
     /// Whether the node is permanently gone, for example because it found its disk corrupt or was drained.
-    pub is_condemned: bool,
+    pub is_retired: bool,
     /// How many snapshot installs and tree removals the simulator has seen in this process.
     pub installs_seen: u64,
     /// The boot epoch of each incarnation that has started.
     pub boot_epoch: BTreeMap<u64, u64>,
     /// The identity and the peer records that are stored in its directory.
-    pub papers: IdentityFiles,
+    pub identity: IdentityFiles,
     /// An older copy of its directory.
     pub copy: Option<(DiskCopy, IdentityFiles)>,
     random: Random,
@@ -163,10 +163,10 @@ impl Node {
             incarnation: 0,
             process: None,
             paused_until: 0,
-            is_condemned: false,
+            is_retired: false,
             installs_seen: 0,
             boot_epoch: BTreeMap::new(),
-            papers: IdentityFiles::default(),
+            identity: IdentityFiles::default(),
             copy: None,
             random,
         }
@@ -226,8 +226,8 @@ impl Node {
 
     /// Restores the cluster state of a node whose directory is only modeled.
     fn restore_cluster_state(&self, setup: ClusterStateSetup) -> Arc<ClusterState> {
-        let state = ClusterState::new(setup, self.papers.registry.as_deref().cloned());
-        if let Some(plan) = self.papers.recovery.clone() {
+        let state = ClusterState::new(setup, self.identity.registry.as_deref().cloned());
+        if let Some(plan) = self.identity.recovery.clone() {
             state.on_plan_saved(plan, 0);
         }
         state
@@ -304,8 +304,8 @@ impl Process {
                 (store.machines.clone(), Some(store), Some(directory), cluster_state)
             }
         };
-        node.papers.start(node.id, node.incarnation);
-        let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
+        node.identity.start(node.id, node.incarnation);
+        let uuid = if cluster_state.is_some() { node.identity.store(node.id) } else { uuid };
 
         let start = |core| {
             let metrics = Arc::new(CoreMetrics::default());

@@ -20,7 +20,7 @@ impl World {
     }
 
     /// Partitions two nodes from each other for a while.
-    pub(crate) fn part(&mut self, one: usize, other: usize, duration_ns: Nanos) {
+    pub(crate) fn partition_pair(&mut self, one: usize, other: usize, duration_ns: Nanos) {
         let one = self.nodes[one].id;
         let other = self.nodes[other].id;
         self.block(vec![(one, other), (other, one)], duration_ns);

@@ -15,7 +15,7 @@ impl World {
     }
 
     /// Returns every running core that has recovered its replicas, with its node.
-    pub fn multis(&self) -> impl Iterator<Item = (&Node, &MultiRaft)> {
+    pub fn multi_rafts(&self) -> impl Iterator<Item = (&Node, &MultiRaft)> {
         self.nodes.iter().flat_map(|node| {
             let cores = node.process.iter().flat_map(|process| &process.cores);
             cores.filter_map(move |core| Some((node, core.worker.multi()?)))
@@ -25,14 +25,14 @@ impl World {
     /// Returns a node's replica of a shard.
     pub(crate) fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
         let id = self.nodes[node].id;
-        self.multis().filter(|(host, _)| host.id == id).find_map(|(_, multi)| multi.raft(shard))
+        self.multi_rafts().filter(|(host, _)| host.id == id).find_map(|(_, multi)| multi.raft(shard))
     }
 
     /// Returns the current Raft roles of a node's replicas.
     pub(crate) fn roles(&self, node: usize) -> Vec<Role> {
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
-        let multis = cores.filter_map(|core| core.worker.multi());
-        let rafts = multis.flat_map(|multi| multi.shards().filter_map(|shard| multi.raft(shard)));
+        let multi_rafts = cores.filter_map(|core| core.worker.multi());
+        let rafts = multi_rafts.flat_map(|multi| multi.shards().filter_map(|shard| multi.raft(shard)));
         rafts.map(Role::of).collect()
     }
 
@@ -42,7 +42,7 @@ impl World {
             let raft = multi.raft(shard).filter(|raft| raft.is_leader())?;
             Some((raft.term(), index(node.id)))
         };
-        self.multis().filter_map(leads).max().map(|(_, node)| node)
+        self.multi_rafts().filter_map(leads).max().map(|(_, node)| node)
     }
 
     /// Returns the newest descriptor of a shard that a running replica has applied, or else the one in `shards`.
@@ -53,7 +53,7 @@ impl World {
     }
 
     pub(crate) fn newest_descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
-        let applied = self.multis().filter_map(|(_, multi)| multi.descriptor(shard));
+        let applied = self.multi_rafts().filter_map(|(_, multi)| multi.descriptor(shard));
         applied.max_by_key(|descriptor| (descriptor.epoch.membership, descriptor.epoch.range))
     }
 
@@ -69,8 +69,10 @@ impl World {
 
     /// The node that may read a shard under a lease.
     pub(crate) fn lease_holder(&self, shard: ShardId) -> Option<usize> {
-        let mut multis = self.multis().map(|(host, multi)| (index(host.id), multi));
-        multis.find(|(node, multi)| self.leased_term(*node, multi, shard).is_some()).map(|(node, _)| node)
+        let mut multi_rafts = self.multi_rafts().map(|(host, multi)| (index(host.id), multi));
+        multi_rafts
+            .find(|(node, multi)| self.leased_term(*node, multi, shard).is_some())
+            .map(|(node, _)| node)
     }
 
     /// Returns the applied mark and the state hash of each replica of a shard.
@@ -91,13 +93,13 @@ impl World {
                     || raft.membership().is_voter(raft.id()) && can_be_notified(multi)
             })
         };
-        let states = self.multis().filter(|(_, multi)| is_included(multi));
+        let states = self.multi_rafts().filter(|(_, multi)| is_included(multi));
         states.filter_map(|(node, multi)| Some((node.id, multi.state_hash(shard)?))).collect()
     }
 
     pub(crate) fn describe(&self, shard: ShardId) -> String {
         let replicas = self
-            .multis()
+            .multi_rafts()
             .filter_map(|(node, multi)| Some((node.id, multi.status(shard)?, multi.raft(shard)?.status())))
             .map(|(node, status, raft)| format!("{node}: {status:?}\n  {raft:?}"));
         replicas.collect::<Vec<_>>().join("\n")

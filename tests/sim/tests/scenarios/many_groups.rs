@@ -22,12 +22,12 @@ fn plan() -> RunPlan {
 }
 
 fn quiet_replicas(cluster: &Cluster) -> usize {
-    cluster.world.multis().map(|(_, multi)| multi.quiet_replicas()).sum()
+    cluster.world.multi_rafts().map(|(_, multi)| multi.quiet_replicas()).sum()
 }
 
 /// The number of elections that each core has started.
 fn campaigns(cluster: &Cluster) -> Vec<u64> {
-    cluster.world.multis().map(|(_, multi)| multi.stats().campaigns).collect()
+    cluster.world.multi_rafts().map(|(_, multi)| multi.stats().campaigns).collect()
 }
 
 /// In a cluster this large, the checkers only examine replicas that have had a turn. This asserts that examining all

@@ -34,7 +34,7 @@ fn split(cluster: &mut Cluster) -> Result<(), Violation> {
 }
 
 fn third_node_has(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster.world.multis().any(|(node, multi)| node.id == NodeId(3) && multi.raft(shard).is_some())
+    cluster.world.multi_rafts().any(|(node, multi)| node.id == NodeId(3) && multi.raft(shard).is_some())
 }
 
 /// Repeats a change until node 3 has this member state in the registry.

@@ -201,7 +201,7 @@ fn writes_continue_while_the_leaders_disk_is_stuck() {
         cluster.run_until(bound, |cluster| {
             cluster
                 .world
-                .multis()
+                .multi_rafts()
                 .all(|(node, multi)| node.id != NodeId(leader as u64 + 1) || multi.leaders() == 0)
         })?;
         cluster.require_new_writes()?;

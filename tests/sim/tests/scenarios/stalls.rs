@@ -22,7 +22,7 @@ fn plan(seed: u64) -> RunPlan {
 }
 
 fn leader_counts(cluster: &Cluster) -> Vec<usize> {
-    cluster.world.multis().map(|(_, multi)| multi.leaders()).collect()
+    cluster.world.multi_rafts().map(|(_, multi)| multi.leaders()).collect()
 }
 
 fn await_balanced_leaders(cluster: &mut Cluster) -> Result<(), Violation> {
@@ -129,7 +129,7 @@ fn cluster_without_support_is_upgraded_node_by_node_under_load() {
             let is_unlisted = |liveness: Liveness| (liveness.retrying, liveness.settling) == (0, 0);
             cluster
                 .world
-                .multis()
+                .multi_rafts()
                 .all(|(_, multi)| multi.quiet_replicas() == 48 && is_unlisted(multi.liveness()))
         };
         assert!(cluster.run_until(2 * SEC, is_idle)?, "groups still send heartbeats");

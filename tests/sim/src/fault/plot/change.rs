@@ -75,7 +75,7 @@ impl FaultInjector {
         uninformed_voter.retain(|voter| ![node, first_leader, removed].contains(voter));
         let Some(&uninformed_voter) = uninformed_voter.first() else { return };
         let timeout = world.plan.election_timeout_ns();
-        world.part(node, uninformed_voter, 8 * timeout);
+        world.partition_pair(node, uninformed_voter, 8 * timeout);
         workload.request_membership_change(
             world,
             checkers,

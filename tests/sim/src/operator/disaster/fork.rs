@@ -33,8 +33,8 @@ impl Cluster {
         };
         let nodes = shard.replicas.iter().map(|place| index(place.node));
         let others =
-            Vec::from_iter(nodes.filter(|&node| node != leader && !self.world.nodes[node].is_condemned));
-        if others.is_empty() || self.world.nodes[leader].is_condemned {
+            Vec::from_iter(nodes.filter(|&node| node != leader && !self.world.nodes[node].is_retired));
+        if others.is_empty() || self.world.nodes[leader].is_retired {
             return Ok(());
         }
 
@@ -64,7 +64,7 @@ impl Cluster {
 /// Counts the shards whose longest log is not the most up-to-date one.
 pub(super) fn count_forked_logs(world: &World) -> u64 {
     let mut ends = BTreeMap::<ShardId, Vec<_>>::new();
-    for status in world.multis().flat_map(|(_, multi)| multi.statuses()) {
+    for status in world.multi_rafts().flat_map(|(_, multi)| multi.statuses()) {
         ends.entry(status.shard).or_default().push((status.last.term, status.last.index));
     }
     let is_forked = |ends: &&Vec<(u64, u64)>| {

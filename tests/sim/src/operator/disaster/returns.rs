@@ -19,7 +19,7 @@ impl Cluster {
         }
         self.world.disaster_phase.returned = lost.to_vec();
         for &node in lost {
-            self.world.nodes[node].is_condemned = false;
+            self.world.nodes[node].is_retired = false;
             self.start_node(node);
         }
     }
@@ -44,7 +44,7 @@ impl Cluster {
         }
         for node in self.world.disaster_phase.returned.clone() {
             self.world.end_node(&mut self.checkers, node, Crash::Process);
-            self.world.nodes[node].is_condemned = true;
+            self.world.nodes[node].is_retired = true;
         }
         Ok(())
     }

@@ -27,14 +27,14 @@ impl Elastic {
             let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { world.plan.voters };
             let places =
                 world.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
-            let found = world.multis().filter(|(_, multi)| multi.raft(shard).is_some()).count();
+            let found = world.multi_rafts().filter(|(_, multi)| multi.raft(shard).is_some()).count();
             (places.len(), found) != (wanted, wanted)
                 || places
                     .iter()
                     .any(|place| place.role != ReplicaRole::Voter || !active.contains(&place.node.0))
         });
         let mut records = world.registry.iter().flat_map(|registry| &registry.nodes);
-        let unsettled = world.nodes.iter().filter(|node| !node.is_condemned).find_map(|node| {
+        let unsettled = world.nodes.iter().filter(|node| !node.is_retired).find_map(|node| {
             let status = node
                 .cluster_state()
                 .and_then(|cluster_state| cluster_state.status(node.clock.local(world.now())));
@@ -77,7 +77,7 @@ impl Cluster {
             // therefore adds enough nodes to outweigh the lost ones.
             let is_overdue = self.now() > end - TIMEOUT_NS / 2;
             let lost =
-                if is_overdue { self.world.nodes.iter().filter(|node| node.is_condemned).count() } else { 0 };
+                if is_overdue { self.world.nodes.iter().filter(|node| node.is_retired).count() } else { 0 };
             if self.world.registry.is_some()
                 && active_nodes(&self.world).len() < self.world.plan.voters.max(2 * lost)
             {

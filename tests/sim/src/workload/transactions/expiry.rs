@@ -96,7 +96,7 @@ impl Cluster {
                     .world
                     .nodes
                     .iter()
-                    .filter(|node| node.is_condemned)
+                    .filter(|node| node.is_retired)
                     .map(|node| Change::Drain(node.id.0));
                 for drain in Vec::from_iter(lost) {
                     self.world.request_change(drain);
@@ -122,7 +122,7 @@ fn request_ttl_rule(world: &mut World, ttl_ns: Option<Nanos>) {
     // up.
     if world.disaster_phase.has_begun {
         let survivors =
-            world.multis().filter(|(node, _)| !world.disaster_phase.returned.contains(&index(node.id)));
+            world.multi_rafts().filter(|(node, _)| !world.disaster_phase.returned.contains(&index(node.id)));
         let metas = survivors.filter_map(|(_, multi)| multi.view(ShardId::META));
         let stored = metas.filter_map(|meta| Rules::decode(&meta.view.get(b"ttl/rules").ok()??.value));
         let rules = stored.max_by_key(|rules| rules.version).unwrap_or_default();

@@ -38,7 +38,7 @@ pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 /// A `Commit` that is held back for this long is barred, because its parts are overdue and have asked for its
 /// status.
 const COMMIT_DELAY_NS: Nanos = 1_400 * MS;
-const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
+const DISCONNECTED: Reply = Reply::Unknown(UnknownReason::Disconnected);
 
 /// The state that the futures share with the cluster.
 #[derive(Clone)]
@@ -332,7 +332,7 @@ impl Port for SimPort {
             let Some(node) = node else { return slot.answer(Reply::Refused(node_unavailable())) };
             if let RequestFate::Unanswered(ns) | RequestFate::Lost(ns) = fate {
                 let slot = std::mem::replace(&mut slot, Slot::new());
-                harness.after(ns, move |_| slot.answer(BROKEN));
+                harness.after(ns, move |_| slot.answer(DISCONNECTED));
             }
             if let RequestFate::Lost(_) = fate {
                 return;
@@ -373,7 +373,7 @@ impl SimPort {
                 && cluster.world.random.percent(8)
             {
                 let slot = slot.clone();
-                harness.after(cluster.world.random.skewed(MS), move |_| slot.answer(BROKEN));
+                harness.after(cluster.world.random.skewed(MS), move |_| slot.answer(DISCONNECTED));
             }
             let incarnation = cluster.world.nodes[node].incarnation;
             let service = cluster.transactions.service(&cluster.world, node);
@@ -384,7 +384,9 @@ impl SimPort {
                 };
                 harness.after_network_delay(false, lag_ns, move |cluster| {
                     slot.answer(
-                        cluster.world.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()),
+                        cluster.world.nodes[node]
+                            .process_of(incarnation)
+                            .map_or(DISCONNECTED, |_| result.into()),
                     )
                 });
             });

@@ -32,10 +32,10 @@ pub(crate) async fn any(port: Arc<dyn ClientPort>) {
         36..42 => races::any(port).await,
         42..45 => port.overtake().await,
         45..52 => queue::any(port).await,
-        52..70 => port.write_across().await,
+        52..70 => port.write_cross_shard_batch().await,
         70..74 => port.snapshot(KeyRange::all()).await,
         74..78 => port.snapshot(port.any_range(16)).await,
-        _ => port.read_plainly().await,
+        _ => port.read_outside_transaction().await,
     }
 }
 
@@ -362,7 +362,7 @@ impl dyn ClientPort {
     }
 
     /// Commits a conditional batch that may span shards. If it falls into one shard, it becomes a plain write.
-    pub(crate) async fn write_across(self: Arc<Self>) {
+    pub(crate) async fn write_cross_shard_batch(self: Arc<Self>) {
         let since = self.moment();
         let mut changes = self.any_changes();
         let mut reads = Reads::new();
@@ -443,7 +443,7 @@ impl dyn ClientPort {
     }
 
     /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.
-    pub(crate) async fn read_plainly(&self) {
+    pub(crate) async fn read_outside_transaction(&self) {
         let key = self.key(self.any_key_index());
         let stale = Consistency::Stale { max: Duration::from_secs(1) };
         let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();

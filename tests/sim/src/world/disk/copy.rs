@@ -53,7 +53,7 @@ impl Disk {
     }
 
     /// Replaces the disk's contents with a copy. No process may be running on it.
-    pub fn put_back(&mut self, copy: DiskCopy) {
+    pub fn restore_copy(&mut self, copy: DiskCopy) {
         assert!(self.in_flight.is_empty(), "a disk cannot be replaced while calls are in flight");
         let DiskCopy {
             names,

@@ -138,7 +138,7 @@ fn new_files_do_not_reuse_inodes_of_a_restored_copy() {
     }
 
     let mut replacement = TestDisk::new(2);
-    replacement.disk.put_back(lost.disk.copy());
+    replacement.disk.restore_copy(lost.disk.copy());
     for call in [create("wal/b"), sync("wal")] {
         replacement.call(call).unwrap();
     }

@@ -36,7 +36,7 @@ impl StoreFiles {
     }
 
     /// Replaces `top` with what `older` has there.
-    pub(crate) fn put_back(&self, top: &str, older: &Self) {
+    pub(crate) fn restore_copy(&self, top: &str, older: &Self) {
         self.lose_files(top, false);
         let paths = older.paths();
         let inodes = &mut self.lock().inodes;
