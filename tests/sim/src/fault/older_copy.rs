@@ -38,8 +38,8 @@ pub(crate) fn copy_directory(
         return;
     }
     world.crash_node(checkers, node, Crash::Process, MS);
-    let Node { disk, papers, .. } = &world.nodes[node];
-    world.nodes[node].copy = Some((disk.copy(), papers.clone()));
+    let Node { disk, identity, .. } = &world.nodes[node];
+    world.nodes[node].copy = Some((disk.copy(), identity.clone()));
     world.queue.after(duration_ns.max(100 * MS), Event::OlderCopy(node, OlderCopyStep::Age));
 }
 
@@ -85,7 +85,7 @@ fn restore_copy(
             world.damaged.len() < world.plan.replication.saturating_sub(1) / 2
         }
     };
-    let Some((disk, papers)) = world.nodes[node].copy.take() else { return };
+    let Some((disk, identity)) = world.nodes[node].copy.take() else { return };
     if !may_be_another && !world.damaged.contains(&node) {
         return;
     }
@@ -95,7 +95,7 @@ fn restore_copy(
     let now = world.now();
     world.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
     world.nodes[node].disk.restore_copy(disk);
-    world.nodes[node].identity = papers.into_restored_copy();
+    world.nodes[node].identity = identity.into_restored_copy();
     world.nodes[node].boot_epoch.clear();
 
     let shard = world.shards[world.random.index(world.shards.len())].shard;

@@ -336,8 +336,8 @@ fn check_not_recreated(
     shard: ShardId,
     raft: &Raft,
 ) -> Result<(), Violation> {
-    let Node { id, papers, .. } = &world.nodes[node];
-    if wipes.is_lost(shard, raft.id()) && !papers.is_copy {
+    let Node { id, identity, .. } = &world.nodes[node];
+    if wipes.is_lost(shard, raft.id()) && !identity.is_copy {
         let detail = format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
         return Err(Violation::new("lost replica recreated", detail));
     }

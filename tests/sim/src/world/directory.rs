@@ -58,7 +58,7 @@ pub(crate) fn open(
     has_faults: bool,
     cluster_state_of: impl FnOnce(Option<Registry>) -> Option<Arc<ClusterState>>,
 ) -> Result<OpenedDirectory, StartError> {
-    let Node { id, incarnation, ref mut disk, ref mut papers, .. } = *node;
+    let Node { id, incarnation, ref mut disk, ref mut identity, .. } = *node;
     let mut random = Random::new(plan.seed ^ id.0 << 48 ^ incarnation << 32);
     if random.percent(30) {
         disk.older_store_files = Some(disk.store_files.copy());
@@ -66,7 +66,7 @@ pub(crate) fn open(
     let root = disk.mount(random.fork(), has_faults);
     // A node that has just joined saves the response before anything else.
     if incarnation == 1
-        && let Some(registry) = &papers.registry
+        && let Some(registry) = &identity.registry
     {
         notes::write(&root, REGISTRY_COPY, &registry.encode())?;
     }
@@ -94,8 +94,8 @@ pub(crate) fn open(
             }
             let checkpoints = CheckpointFiles::open(&root, cells, &store.machines);
             store.adopt_pools(context);
-            papers.incarnations = peers.clone();
-            papers.registry = copy.map(Arc::new);
+            identity.incarnations = peers.clone();
+            identity.registry = copy.map(Arc::new);
             let directory = RunningDirectory {
                 root: root.clone(),
                 open,

@@ -83,11 +83,11 @@ impl World {
     /// Like `hello`, but for a target that may not exist yet.
     pub(crate) fn hello_to(&self, from: usize, target: NodeId) -> Hello {
         let id = self.nodes[from].id;
-        let papers = &self.nodes[from].identity;
-        let store_uuid = papers.store(id);
-        let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
+        let identity = &self.nodes[from].identity;
+        let store_uuid = identity.store(id);
+        let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: identity.boots, cores: 1 };
         let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());
-        papers.incarnations.with_start_numbers(Hello { origin, target, ..own.hello(0, 0) }, target)
+        identity.incarnations.with_start_numbers(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
     fn judge(&self, judge: usize, judged: usize) -> Result<(), HelloRejection> {
