@@ -77,7 +77,7 @@ fn remove_strays(store: &BackgroundGuard, cores: Vec<Arc<CoreMetrics>>) {
 /// Lets the store write newer file formats as soon as the cluster version allows them.
 pub fn upgrade_store_formats(stores: &Stores, cluster_state: Arc<ClusterState>) {
     stores.upgrade_when(move || match cluster_state.cluster_version() {
-        version if version.has(ClusterFeature::PrefixMarkers) => Formats::V0_6,
+        version if version.has(ClusterFeature::PrefixMarkers) => Formats::PrefixMarkers,
         version if version.has(ClusterFeature::CompactIndexes) => Formats::CompactIndexes,
         version if version.has(ClusterFeature::NewStoreFormats) => Formats::CompressionAndCuts,
         _ => Formats::Legacy,

@@ -127,7 +127,7 @@ impl<R: BufRead> Records<R> {
     }
 
     /// The position after the last record read.
-    pub fn place(&self) -> RecordPosition {
+    pub fn position(&self) -> RecordPosition {
         RecordPosition { offset: self.digest.get_amount(), lines: self.lines, hash: self.digest.get_state() }
     }
 
@@ -164,7 +164,7 @@ impl<R: BufRead> Records<R> {
         let text = &self.text[from..to];
         let text = text.strip_suffix(b"\n").unwrap_or(text);
         let text = text.strip_suffix(b"\r").unwrap_or(text);
-        Ok(Some(Record { number: self.count - 1, line, text, end: self.place(), cells: &self.cells }))
+        Ok(Some(Record { number: self.count - 1, line, text, end: self.position(), cells: &self.cells }))
     }
 
     /// Appends the next line to `text`. Returns false at the end of the input.
@@ -481,7 +481,7 @@ mod tests {
             let mut records = Records::new(text.as_bytes(), Layout::Lines);
             records.next().unwrap();
             records.next().unwrap();
-            records.place()
+            records.position()
         };
         assert_eq!(position("a\nb\nc\n"), position("a\nb\nother"));
         assert_ne!(position("a\nb\nc\n"), position("b\na\nc\n"));
@@ -541,7 +541,11 @@ mod tests {
         for (text, lines) in [("[{}]", 1), ("[{},\n{}\n]\n", 3), ("{}\n{}", 2), ("", 0)] {
             let mut records = Records::new(text.as_bytes(), Layout::Values);
             while records.next().unwrap().is_some() {}
-            assert_eq!((records.place().lines, records.place().offset), (lines, text.len() as u64), "{text}");
+            assert_eq!(
+                (records.position().lines, records.position().offset),
+                (lines, text.len() as u64),
+                "{text}"
+            );
         }
         for truncated in ["[{}, {}", "[{}", "{", "[{}, \"a"] {
             assert!(texts(truncated).is_err_and(|reason| reason.contains("is unterminated")), "{truncated}");

@@ -122,7 +122,7 @@ impl RateLimiter {
             } else {
                 0
             },
-            has_prefix_markers: has_compact_index && self.may_write(Formats::V0_6),
+            has_prefix_markers: has_compact_index && self.may_write(Formats::PrefixMarkers),
         }
     }
 

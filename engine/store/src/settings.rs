@@ -70,5 +70,5 @@ pub enum Formats {
     /// Adds compact indexes and prefix filters (release 0.5).
     CompactIndexes,
     /// Adds markers to prefix filters (release 0.6).
-    V0_6,
+    PrefixMarkers,
 }

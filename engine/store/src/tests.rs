@@ -43,7 +43,7 @@ fn data_path(path: &Path) -> DataPath {
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();
-    stores.upgrade_when(|| Formats::V0_6);
+    stores.upgrade_when(|| Formats::PrefixMarkers);
     (stores, background)
 }
 

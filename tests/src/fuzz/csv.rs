@@ -36,7 +36,7 @@ fn read(text: impl BufRead, layout: Layout) -> Option<(Vec<Row>, u64)> {
         }
         rows.extend((!record.is_blank()).then_some(row));
     }
-    Some((rows, records.place().offset))
+    Some((rows, records.position().offset))
 }
 
 fn quote(cell: &[u8]) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! A cluster in this process whose nodes have faulty disks, and a client that remembers what was acknowledged.
 
 use crate::faulty_disk::{FaultyDisk, Switch};
-use crate::waiting::{GUARD, await_rest, eventually};
+use crate::waiting::{GUARD, await_settled, eventually};
 use floe::engine::Opening;
 use floe::{Client, Config, Engine, Member, NodeId, Settings};
 use floe_os::vfs::Native;
@@ -96,7 +96,7 @@ impl Cluster {
         }
         let addresses = Vec::from_iter(members.into_iter().map(|member| member.address));
         let client = eventually(|| Client::connect(&addresses)).with_timeout(Duration::from_secs(2));
-        await_rest(&client, size as usize);
+        await_settled(&client, size as usize);
 
         let mut cluster = Self { nodes, client, acknowledged: Vec::new(), next_row: 0, gets: 0, dir };
         while cluster.acknowledged.len() < 48 {

@@ -53,7 +53,7 @@ pub fn client_at(address: &str) -> Client {
 
 /// Checks that rows across the whole key space have the value of the previous round, and overwrites them with `round`.
 /// In round 0, they must not exist yet.
-pub fn next_round(client: &Client, round: u8) {
+pub fn verify_and_overwrite(client: &Client, round: u8) {
     for key in (0..=u8::MAX).step_by(16) {
         assert_eq!(client.get_blocking([key]).unwrap().map(|value| value[0]), round.checked_sub(1));
         client.put_blocking([key], [round]).unwrap();

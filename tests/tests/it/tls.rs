@@ -9,7 +9,7 @@ mod rollout;
 mod secrets;
 
 use crate::fixture::{
-    GUARD, address, await_rest, drain, drivers, eventually, holds, next_round, small, temp_dir,
+    GUARD, address, await_settled, drain, drivers, eventually, holds, small, temp_dir, verify_and_overwrite,
 };
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
@@ -108,7 +108,7 @@ fn node_joins_only_under_the_id_in_its_certificate() {
     let founder = Config { listen: Some(address()), shards: 4, ..Config::embedded(ca.dir().join("1")) };
     let first = Engine::open_tuned(small(founder).tls(ca.node(1))).unwrap();
     let client = connect(&first, &ca.client("app", None)).exactly_once();
-    next_round(&client, 0);
+    verify_and_overwrite(&client, 0);
     let join = |name: &str, files: Tls| {
         let config = Config::joining(ca.dir().join(name), address(), &[first.address().unwrap()]);
         Engine::open_tuned(small(config).tls(files)).map_err(|error| error.to_string())
@@ -118,14 +118,14 @@ fn node_joins_only_under_the_id_in_its_certificate() {
     assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "the rejected node must not be registered");
     let second = join("2", ca.node(2)).unwrap();
     let third = join("3", ca.node(3)).unwrap();
-    await_rest(&client, 3);
-    next_round(&second.client().with_consistency(Consistency::LinearizableLocal).exactly_once(), 1);
+    await_settled(&client, 3);
+    verify_and_overwrite(&second.client().with_consistency(Consistency::LinearizableLocal).exactly_once(), 1);
     drop(third);
     assert!(join("3", ca.node(4)).err().unwrap().contains("belongs to node 4, but this is node 3"));
     let _again = (join("3", ca.node(3)).unwrap(), join("4", ca.node(4)).unwrap());
     drain(&client, second);
     assert!(join("5", ca.node(2)).err().unwrap().contains("the next node gets number 5"));
-    next_round(&client, 2);
+    verify_and_overwrite(&client, 2);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn certificates_can_be_renewed_while_nodes_and_clients_run() {
     let second = open(1);
     let client = connect(&first, &app);
     let connector = Connector::with_tls(&app).unwrap();
-    next_round(&client, 0);
+    verify_and_overwrite(&client, 0);
     let serial_of = |files: &Tls| ca.authority.serial_of(&files.cert).unwrap();
     let old = [&settings[0].tls().unwrap(), &settings[1].tls().unwrap(), &app].map(serial_of);
     ca.client("app", None);
@@ -148,12 +148,12 @@ fn certificates_can_be_renewed_while_nodes_and_clients_run() {
             eventually(|| holds(engine.tls_status().unwrap(), |status| status.serial == new.serial));
         assert_eq!(reported.expires_at, new.expires_at);
     }
-    next_round(&client, 1);
+    verify_and_overwrite(&client, 1);
     // From here on, only the new certificates are accepted, and a majority needs both nodes.
     ca.authority.revoke(&old).unwrap();
     drop(second);
     let _second = open(1);
-    next_round(&client.exactly_once(), 2);
+    verify_and_overwrite(&client.exactly_once(), 2);
     let reported = connector.ask_tls(first.address().unwrap(), GUARD).unwrap().unwrap();
     let own = first.tls_status().unwrap();
     assert_eq!(reported, own);

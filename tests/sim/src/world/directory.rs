@@ -90,7 +90,7 @@ pub(crate) fn open(
                     load_recovery(cluster_state, &root)?;
                     upgrade_store_formats(&stores, cluster_state.clone());
                 }
-                None => stores.upgrade_when(|| Formats::V0_6),
+                None => stores.upgrade_when(|| Formats::PrefixMarkers),
             }
             let checkpoints = CheckpointFiles::open(&root, cells, &store.machines);
             store.adopt_pools(context);

@@ -85,7 +85,8 @@ impl World {
         let id = self.nodes[from].id;
         let identity = &self.nodes[from].identity;
         let store_uuid = identity.store(id);
-        let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: identity.boots, cores: 1 };
+        let own =
+            HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: identity.boots, cores: 1 };
         let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());
         identity.incarnations.with_start_numbers(Hello { origin, target, ..own.hello(0, 0) }, target)
     }

@@ -1,7 +1,7 @@
 //! Tests the commands that talk to a cluster.
 
 use crate::docs::documents::named_in_table;
-use crate::fixture::{Process, address, all_metrics, fails, floe, http, says, temp_dir};
+use crate::fixture::{Process, address, all_metrics, floe, http, stderr_of_failure, stdout_of, temp_dir};
 use floe_tests::ports::free_ports;
 use serde_json::Value;
 use std::path::Path;
@@ -13,7 +13,7 @@ pub fn node(dir: &Path) -> (Process, String) {
     let text =
         format!("dir = {:?}\nshards = 4\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.join("data"));
     std::fs::write(&file, text).unwrap();
-    let node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
+    let node = Process::start_node(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     (node, address)
 }
 
@@ -22,32 +22,35 @@ fn single_rows_are_written_read_scanned_and_removed() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     for (key, value) in [("ice/berg", "towers\tup"), ("ice/floe", "drifts"), ("snow", "falls")] {
-        says(&address, &["put", key, value]);
+        stdout_of(&address, &["put", key, value]);
     }
-    assert_eq!(says(&address, &["get", "ice/floe"]), "drifts\n");
-    assert_eq!(says(&address, &["get", "--raw", "snow"]), "falls");
-    assert_eq!(says(&address, &["scan", "--prefix", "ice/"]), "ice/berg\ttowers\\tup\nice/floe\tdrifts\n");
-    assert_eq!(says(&address, &["scan", "--reverse", "--limit", "1"]), "snow\tfalls\n");
-    says(&address, &["delete", "snow"]);
-    assert!(fails(&address, &["get", "snow"]).contains("there is no key \"snow\""));
-    assert!(fails(&address, &["put", "", "value"]).contains("at least one byte"));
-    let last = fails(&address, &["evict", "1"]);
+    assert_eq!(stdout_of(&address, &["get", "ice/floe"]), "drifts\n");
+    assert_eq!(stdout_of(&address, &["get", "--raw", "snow"]), "falls");
+    assert_eq!(
+        stdout_of(&address, &["scan", "--prefix", "ice/"]),
+        "ice/berg\ttowers\\tup\nice/floe\tdrifts\n"
+    );
+    assert_eq!(stdout_of(&address, &["scan", "--reverse", "--limit", "1"]), "snow\tfalls\n");
+    stdout_of(&address, &["delete", "snow"]);
+    assert!(stderr_of_failure(&address, &["get", "snow"]).contains("there is no key \"snow\""));
+    assert!(stderr_of_failure(&address, &["put", "", "value"]).contains("at least one byte"));
+    let last = stderr_of_failure(&address, &["evict", "1"]);
     assert!(
         last.contains("node 1 has the only voting replica of shard s")
             && last.contains("`floe admit` for another node"),
         "{last}"
     );
-    assert_eq!(says(&address, &["get", "ice/floe"]), "drifts\n");
+    assert_eq!(stdout_of(&address, &["get", "ice/floe"]), "drifts\n");
 }
 
 #[test]
 fn status_shows_nodes_and_leaders() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    says(&address, &["put", "key", "value"]);
-    let text = says(&address, &["status", "--shards"]);
+    stdout_of(&address, &["put", "key", "value"]);
+    let text = stdout_of(&address, &["status", "--shards"]);
     assert!(text.contains(&address) && text.contains("4 of 4 shards have a leader"), "{text}");
-    let json: Value = serde_json::from_str(&says(&address, &["status", "--json"])).unwrap();
+    let json: Value = serde_json::from_str(&stdout_of(&address, &["status", "--json"])).unwrap();
     assert_eq!(json["nodes"][0]["up"], true, "{json}");
     assert_eq!(json["shards"].as_array().unwrap().len(), 4);
     assert!(json["shards"].as_array().unwrap().iter().all(|shard| shard["leader"] == 1), "{json}");
@@ -114,9 +117,10 @@ fn metrics_and_health_are_served_at_the_metrics_address() {
     let text =
         format!("dir = {:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n", dir.path().join("data"));
     std::fs::write(&file, text).unwrap();
-    let node = Process::serving(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
+    let node =
+        Process::start_node(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
     for row in 0..5 {
-        drop(says(&address, &["put", &format!("key {row}"), "value"]));
+        drop(stdout_of(&address, &["put", &format!("key {row}"), "value"]));
     }
     let page = all_metrics(&metrics);
     for line in [
@@ -151,5 +155,5 @@ fn metrics_and_health_are_served_at_the_metrics_address() {
     assert!(http(&metrics, "/health").ends_with("ok: 1 core, 1 replica\n"));
     assert!(http(&metrics, "/elsewhere").starts_with("HTTP/1.1 404"));
     node.signal("TERM");
-    assert!(node.rest().1.success());
+    assert!(node.wait_with_output().1.success());
 }

@@ -4,7 +4,8 @@
 use crate::cli::cluster_commands::node;
 use crate::cli::files::{imported, shell};
 use crate::fixture::{
-    Process, Processes, address, await_that, client_at, fails, floe, run, says, signal, temp_dir,
+    Process, Processes, address, await_that, client_at, floe, run, signal, stderr_of_failure, stdout_of,
+    temp_dir,
 };
 use floe::ScanOptions;
 use floe_tests::proxy::Proxy;
@@ -35,15 +36,15 @@ fn import_detects_a_flipped_bit_in_a_compressed_export() {
     let (_node, address) = node(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("rows.tsv"), noisy_rows(8)).unwrap();
-    says(&address, &["import", &path("rows.tsv")]);
+    stdout_of(&address, &["import", &path("rows.tsv")]);
     for file in ["rows.tsv.zst", "rows.tsv.gz"].map(path) {
-        says(&address, &["export", "--output", &file]);
+        stdout_of(&address, &["export", "--output", &file]);
         let intact = fs::read(&file).unwrap();
         for at in (1..16).map(|part| part * intact.len() / 16) {
             let mut corrupt = intact.clone();
             corrupt[at] ^= 1 << (at % 8);
             fs::write(&file, corrupt).unwrap();
-            let stderr = fails(&address, &["import", &file]);
+            let stderr = stderr_of_failure(&address, &["import", &file]);
             assert!(stderr.contains("corrupt"), "byte {at}: {stderr}");
         }
     }
@@ -56,15 +57,15 @@ fn late_checksum_failure_warns_that_imported_rows_may_be_wrong() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     // The file is larger than what the import decompresses before it sends the first row.
     fs::write(path("rows.tsv"), noisy_rows(3000)).unwrap();
-    says(&address, &["import", &path("rows.tsv")]);
+    stdout_of(&address, &["import", &path("rows.tsv")]);
     for (file, checksum_from_end) in [(path("rows.tsv.gz"), 8), (path("rows.tsv.zst"), 4)] {
-        says(&address, &["export", "--output", &file]);
+        stdout_of(&address, &["export", "--output", &file]);
         let mut bytes = fs::read(&file).unwrap();
         let at = bytes.len() - checksum_from_end;
         bytes[at] ^= 1;
         fs::write(&file, bytes).unwrap();
         for attempt in ["first", "resumed"] {
-            let stderr = fails(&address, &["import", &file]);
+            let stderr = stderr_of_failure(&address, &["import", &file]);
             assert!(stderr.contains("already imported may be wrong"), "{file}, {attempt}: {stderr}");
         }
     }
@@ -93,7 +94,7 @@ fn rows_with_stray_quotes_or_separators_are_rejected() {
             run(&address, &["import", "--header", "--key", "1", "--value", "2", file.to_str().unwrap()]);
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(1) && stderr.contains(fault), "{name}: {stderr}");
-        assert_eq!(says(&address, &["scan"]), "1\tfirst\n9\tlast\n", "{name}");
+        assert_eq!(stdout_of(&address, &["scan"]), "1\tfirst\n9\tlast\n", "{name}");
         clear(&address);
     }
 }
@@ -135,13 +136,13 @@ fn an_export_is_imported_whatever_its_first_row_looks_like() {
     let mut lost = Vec::new();
     for (key, value, name) in rows.into_iter().chain([(",", "", "rows.csv")]) {
         let file = dir.path().join(name);
-        says(&address, &["put", key, value]);
-        says(&address, &["put", "\u{1f9ca}", "last"]);
-        says(&address, &["export", "--output", file.to_str().unwrap()]);
+        stdout_of(&address, &["put", key, value]);
+        stdout_of(&address, &["put", "\u{1f9ca}", "last"]);
+        stdout_of(&address, &["export", "--output", file.to_str().unwrap()]);
         clear(&address);
         let output = run(&address, &["import", file.to_str().unwrap()]);
         if !output.status.success()
-            || says(&address, &["scan"]) != format!("{key}\t{value}\n\u{1f9ca}\tlast\n")
+            || stdout_of(&address, &["scan"]) != format!("{key}\t{value}\n\u{1f9ca}\tlast\n")
         {
             lost.push(key);
         }
@@ -159,7 +160,7 @@ fn node_behind_proxy(dir: &Path) -> (Process, Proxy, String) {
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     fs::write(&file, text).unwrap();
-    let node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
+    let node = Process::start_node(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     (node, proxy, address)
 }
 
@@ -170,7 +171,7 @@ fn export_stopped_by_a_signal_resumes_with_the_printed_command() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let rows = noisy_rows(12_000);
     fs::write(path("rows.tsv"), &rows).unwrap();
-    says(&address, &["import", &path("rows.tsv")]);
+    stdout_of(&address, &["import", &path("rows.tsv")]);
     let named = path("named.tsv");
     let printed = path("printed.tsv");
     for (name, options, growing, whole) in [
@@ -206,7 +207,7 @@ fn export_without_a_majority_names_the_shard_and_succeeds_with_stale() {
     for key in keys {
         client.put_blocking([key], "value").unwrap();
     }
-    let rows = cluster.says(&["export"]);
+    let rows = cluster.stdout_of(&["export"]);
     assert_eq!(rows.lines().count(), keys.len());
     let start = keys.map(|key| format!("\\x{key:02x}"));
     let shard = client.shard_of([keys[2]]).0;
@@ -220,12 +221,13 @@ fn export_without_a_majority_names_the_shard_and_succeeds_with_stale() {
     cluster[3].kill();
     let short_timeout = client.with_timeout(std::time::Duration::from_millis(200));
     await_that("the lease is over", || short_timeout.get_blocking([keys[2]]).is_err());
-    let stderr = cluster.fails(&["export", "--start", &start[2], "--timeout", "1", "--patience", "0"]);
+    let stderr =
+        cluster.stderr_of_failure(&["export", "--start", &start[2], "--timeout", "1", "--patience", "0"]);
     assert!(
         stderr.contains(&format!("can't read shard {shard} (keys from '")) && stderr.contains("--stale"),
         "{stderr}"
     );
-    assert_eq!(cluster.says(&["export", "--stale"]), rows);
+    assert_eq!(cluster.stdout_of(&["export", "--stale"]), rows);
 }
 
 #[test]
@@ -245,7 +247,7 @@ fn stale_export_prints_a_command_that_skips_lost_shards() {
     let file = dir.path().join("rows.tsv");
     let export =
         ["export", "--stale", "--timeout", "3", "--patience", "0", "--output", file.to_str().unwrap()];
-    let mut stderr = cluster.fails(&export);
+    let mut stderr = cluster.stderr_of_failure(&export);
     for is_last in [false, true] {
         let without = stderr.lines().skip_while(|line| !line.contains("leaves it out")).nth(1);
         let succeeded;

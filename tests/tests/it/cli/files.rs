@@ -1,7 +1,7 @@
 //! Tests `floe import` and `floe export` with the kinds of files that users have in practice.
 
 use crate::cli::cluster_commands::node;
-use crate::fixture::{Process, await_that, fails, floe, run, says, temp_dir};
+use crate::fixture::{Process, await_that, floe, run, stderr_of_failure, stdout_of, temp_dir};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
 use serde_json::Value;
@@ -16,14 +16,14 @@ fn export_of_values_reproduces_the_imported_file() {
     let file = dir.path().join("rows.tsv");
     std::fs::write(&file, &lines).unwrap();
     let file = file.to_str().unwrap();
-    says(&address, &["import", "--key", "2", file]);
-    assert_eq!(says(&address, &["export", "--values"]), lines);
+    stdout_of(&address, &["import", "--key", "2", file]);
+    assert_eq!(stdout_of(&address, &["export", "--values"]), lines);
     let backup = dir.path().join("backup.ndjson");
     let backup = backup.to_str().unwrap();
-    says(&address, &["export", "--output", backup]);
+    stdout_of(&address, &["export", "--output", backup]);
 
     let table = dir.path().join("backup.tsv");
-    says(&address, &["export", "--output", table.to_str().unwrap()]);
+    stdout_of(&address, &["export", "--output", table.to_str().unwrap()]);
     let table = std::fs::read_to_string(table).unwrap();
     assert!(
         table.starts_with("000000\tx\\t000000\\tvälue 0\n"),
@@ -32,8 +32,8 @@ fn export_of_values_reproduces_the_imported_file() {
 
     let other_dir = temp_dir();
     let (_other, other) = node(other_dir.path());
-    says(&other, &["import", "--key", "key", "--value", "value", backup]);
-    assert_eq!(says(&other, &["export", "--values"]), lines);
+    stdout_of(&other, &["import", "--key", "key", "--value", "value", backup]);
+    assert_eq!(stdout_of(&other, &["export", "--values"]), lines);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
     let file = dir.path().join("rows.ndjson");
     std::fs::write(&file, "{\"id\": \"a\"}\nnonsense\n\n{\"no\": 1}\n{\"id\": \"\"}\n{\"id\": \"b\"}")
         .unwrap();
-    let errors = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
+    let errors = stderr_of_failure(&address, &["import", "--key", "id", file.to_str().unwrap()]);
     for part in [
         "line 2: it is not a JSON object",
         "line 4: it has no field \"id\"",
@@ -52,7 +52,7 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
     ] {
         assert!(errors.contains(part), "{part}: {errors}");
     }
-    assert_eq!(says(&address, &["scan"]).lines().count(), 2);
+    assert_eq!(stdout_of(&address, &["scan"]).lines().count(), 2);
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn byte_order_marks_and_crlf_are_stripped_from_keys() {
     let import = |name: &str, text: &str, options: &[&str]| {
         let file = dir.path().join(name);
         std::fs::write(&file, text).unwrap();
-        says(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
+        stdout_of(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
     };
     import("a.tsv", "\u{feff}a1\tx\r\na2\ty\r\n\r\na3\tz", &["1", "--value", "2"]);
     import("b.tsv", "one\tb1\r\ntwo\tb2\r\n", &["2"]);
     import("c.ndjson", "\u{feff}{\"k\": \"c1\"}\r\n{\"k\": \"c\\u0032\", \"v\": \"\\\"\"}\r\n", &["k"]);
-    let rows = says(&address, &["scan"]);
+    let rows = stdout_of(&address, &["scan"]);
     let whole = "b1\tone\\tb1\nb2\ttwo\\tb2\nc1\t{\"k\": \"c1\"}\n";
     assert!(rows.starts_with(&format!("a1\tx\na2\ty\na3\tz\n{whole}c2\t{{")), "{rows}");
 }
@@ -98,13 +98,13 @@ fn interrupted_import_resumes_at_its_checkpoint() {
 
     // The resumed import must skip the rows that were recorded as done, and send all others.
     std::fs::write(rows, rows_of(0, lines + 1000)).unwrap();
-    let _node = Process::serving(floe().arg("node").arg("--config").arg(dir.path().join("node.toml")));
+    let _node = Process::start_node(floe().arg("node").arg("--config").arg(dir.path().join("node.toml")));
     let with_other_settings = ["import", "--key", "2", rows];
-    assert!(fails(&address, &with_other_settings).contains("--restart"));
-    says(&address, &["delete", "00000000"]);
-    says(&address, &import);
+    assert!(stderr_of_failure(&address, &with_other_settings).contains("--restart"));
+    stdout_of(&address, &["delete", "00000000"]);
+    stdout_of(&address, &import);
     assert!(!sidecar.exists());
-    let rest = says(&address, &["export", "--values"]);
+    let rest = stdout_of(&address, &["export", "--values"]);
     assert!(rest.starts_with(&rows_of(1, lines + 1000)), "all rows recorded as done must be in the cluster");
 }
 
@@ -112,7 +112,7 @@ fn interrupted_import_resumes_at_its_checkpoint() {
 /// `fixed`.
 fn interrupt_import(address: &str, file: &Path, import: &[&str], rows: &str, fixed: &str) {
     std::fs::write(file, [rows, &"x".repeat(60 << 20)].concat()).unwrap();
-    let errors = fails(address, import);
+    let errors = stderr_of_failure(address, import);
     let lines = rows.lines().count();
     assert!(errors.contains(&format!("resumes after line {lines}")), "{errors}");
     std::fs::write(file, fixed).unwrap();
@@ -124,12 +124,12 @@ fn import_resumes_only_with_the_same_file_and_cluster() {
     let (_node, address) = node(dir.path());
     let file = dir.path().join("rows.tsv");
     let import = ["import", "--key", "1", "--value", "2", file.to_str().unwrap()];
-    let scan = || says(&address, &["scan"]);
+    let scan = || stdout_of(&address, &["scan"]);
     let import_again = || String::from_utf8(run(&address, &import).stderr).unwrap();
     let rows = "one\t1\r\nno row\r\n\r\ntwo\t2\n";
 
     interrupt_import(&address, &file, &import, rows, &[rows, "three\t3\n"].concat());
-    says(&address, &["delete", "one"]);
+    stdout_of(&address, &["delete", "one"]);
     let stderr = import_again();
     assert!(
         stderr.contains("resuming after line 4") && stderr.contains("line 2: it has no column 2"),
@@ -144,7 +144,7 @@ fn import_resumes_only_with_the_same_file_and_cluster() {
     assert_eq!(scan(), "one\tI\nthree\t3\ntwo\t2\n", "the new file has another value, and the same length");
 
     interrupt_import(&address, &file, &import, rows, rows);
-    says(&address, &["delete", "two"]);
+    stdout_of(&address, &["delete", "two"]);
     let stderr = import_again();
     assert!(stderr.contains("starting over") && stderr.contains("isn't in this cluster"), "{stderr}");
     assert_eq!(scan(), "one\t1\nthree\t3\ntwo\t2\n");
@@ -152,10 +152,10 @@ fn import_resumes_only_with_the_same_file_and_cluster() {
     interrupt_import(&address, &file, &import, rows, rows);
     let other_dir = temp_dir();
     let (_other, other) = node(other_dir.path());
-    says(&other, &["put", "two", "2"]);
+    stdout_of(&other, &["put", "two", "2"]);
     let stderr = String::from_utf8(run(&other, &import).stderr).unwrap();
     assert!(stderr.contains("starting over") && stderr.contains("another cluster"), "{stderr}");
-    assert_eq!(says(&other, &["scan"]), "one\t1\ntwo\t2\n");
+    assert_eq!(stdout_of(&other, &["scan"]), "one\t1\ntwo\t2\n");
 }
 
 #[test]
@@ -195,10 +195,10 @@ fn json_values_are_imported_verbatim() {
     let import = |text: &str, options: &[&str]| {
         let file = dir.path().join("rows.ndjson");
         std::fs::write(&file, text).unwrap();
-        says(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
-        let rows = says(&address, &["scan"]);
+        stdout_of(&address, &[&["import", file.to_str().unwrap(), "--key"], options].concat());
+        let rows = stdout_of(&address, &["scan"]);
         for row in rows.lines() {
-            drop(says(&address, &["delete", row.split('\t').next().unwrap()]));
+            drop(stdout_of(&address, &["delete", row.split('\t').next().unwrap()]));
         }
         rows
     };
@@ -219,9 +219,9 @@ pub fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (
     let output = run(address, &[&["import", file.to_str().unwrap()], options].concat());
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{file:?}: {stderr}");
-    let rows = says(address, &["scan"]);
+    let rows = stdout_of(address, &["scan"]);
     for row in rows.lines() {
-        drop(says(address, &["delete", row.split('\t').next().unwrap()]));
+        drop(stdout_of(address, &["delete", row.split('\t').next().unwrap()]));
     }
     (rows, stderr)
 }
@@ -287,25 +287,25 @@ fn every_export_format_is_imported_without_options() {
     let other_dir = temp_dir();
     let (_node, address) = node(dir.path());
     let (_other, other) = node(other_dir.path());
-    let row = |key: &str, value: &str| drop(says(&address, &["put", key, value]));
+    let row = |key: &str, value: &str| drop(stdout_of(&address, &["put", key, value]));
     row("C:\\\\temp\\\\new", "a\tb\r\n");
     row("text, with \"quotes\"", "");
-    let rows = says(&address, &["scan"]);
+    let rows = stdout_of(&address, &["scan"]);
     let round_trip = |extension: &str| {
         let file = other_dir.path().join(format!("backup.{extension}"));
         let file = file.to_str().unwrap();
-        says(&address, &["export", "--output", file]);
-        says(&other, &["import", file]);
-        let round_trip = says(&other, &["scan"]);
+        stdout_of(&address, &["export", "--output", file]);
+        stdout_of(&other, &["import", file]);
+        let round_trip = stdout_of(&other, &["scan"]);
         for row in round_trip.lines() {
-            drop(says(&other, &["delete", row.split('\t').next().unwrap()]));
+            drop(stdout_of(&other, &["delete", row.split('\t').next().unwrap()]));
         }
         round_trip
     };
     assert_eq!(round_trip("csv"), rows);
     assert_eq!(round_trip("csv.gz"), rows);
     row("\\x00\\x01\\xff", "binary");
-    let rows = says(&address, &["scan"]);
+    let rows = stdout_of(&address, &["scan"]);
     assert!(rows.starts_with("\\x00\\x01\\xff\tbinary\n"), "{rows}");
     for extension in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "backup"] {
         assert_eq!(round_trip(extension), rows, "{extension}");
@@ -334,10 +334,10 @@ fn import_reads_standard_input_and_explains_why_it_rejects_a_file() {
     let command = format!("{program:?} import --endpoints {address} --key 1 --value 2 -");
     let (succeeded, stderr) = shell(&format!("printf 'a\\t1\\nb\\t2\\n' | gzip | {command}"));
     assert!(succeeded && stderr.starts_with("-: TSV, no header, gzip; the first key is \"a\""), "{stderr}");
-    assert_eq!(says(&address, &["scan"]), "a\t1\nb\t2\n");
+    assert_eq!(stdout_of(&address, &["scan"]), "a\t1\nb\t2\n");
     let rejected = |text: &[u8], options: &[&str]| {
         std::fs::write(&path, text).unwrap();
-        fails(&address, &[&["import", path.to_str().unwrap()], options].concat())
+        stderr_of_failure(&address, &[&["import", path.to_str().unwrap()], options].concat())
     };
     for (text, options, cause) in [
         (&b"PK\x03\x04"[..], &["--key", "1"][..], "XLSX"),
@@ -372,13 +372,13 @@ fn disconnected_export_keeps_the_previous_file_and_resumes_with_the_printed_comm
     let text =
         format!("dir = {data:?}\nlisten = \"{listen}\"\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
     std::fs::write(&file, text).unwrap();
-    let _node = Process::serving(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
+    let _node = Process::start_node(floe().env("RUST_LOG", "error").arg("node").arg("--config").arg(&file));
     let row =
         |row: u32| format!("{{\"key\":\"it's\\t\\\\\\u0000{row:05}\",\"value\":\"{}\"}}\n", "v".repeat(2000));
     let rows: String = (0..8000).map(row).collect();
     let backup = dir.path().join("back up.ndjson");
     std::fs::write(&backup, &rows).unwrap();
-    says(&address, &["import", "--key", "key", "--value", "value", backup.to_str().unwrap()]);
+    stdout_of(&address, &["import", "--key", "key", "--value", "value", backup.to_str().unwrap()]);
     std::fs::write(&backup, "the last one").unwrap();
     let export = ["export", "--output", backup.to_str().unwrap(), "--timeout", "1", "--patience", "1"];
 
@@ -386,7 +386,7 @@ fn disconnected_export_keeps_the_previous_file_and_resumes_with_the_printed_comm
     proxy.throttle(4 << 20);
     let part = dir.path().join("back up.ndjson.floe-part");
     let errors = std::thread::scope(|scope| {
-        let exporting = scope.spawn(|| fails(&address, &export));
+        let exporting = scope.spawn(|| stderr_of_failure(&address, &export));
         await_that("rows are exported", || part.metadata().is_ok_and(|part| part.len() > 0));
         proxy.cut(true, true);
         exporting.join().unwrap()
@@ -412,19 +412,19 @@ fn disconnected_export_keeps_the_previous_file_and_resumes_with_the_printed_comm
 fn failed_export_keeps_the_previous_file_and_its_retry_leaves_no_partial_file() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    says(&address, &["put", "a", "1"]);
+    stdout_of(&address, &["put", "a", "1"]);
     let file = dir.path().join("rows.csv");
-    says(&address, &["export", "--output", file.to_str().unwrap()]);
-    says(&address, &["put", "b", "a\nb, \"c\""]);
+    stdout_of(&address, &["export", "--output", file.to_str().unwrap()]);
+    stdout_of(&address, &["put", "b", "a\nb, \"c\""]);
     let rows = "key,value\na,1\n";
     assert_eq!(std::fs::read_to_string(&file).unwrap(), rows);
     std::fs::write(dir.path().join("value"), [0xFF]).unwrap();
     let value = std::fs::File::open(dir.path().join("value")).unwrap();
     assert!(floe().args(["put", "c", "-", "--endpoints", &address]).stdin(value).status().unwrap().success());
-    let errors = fails(&address, &["export", "--output", file.to_str().unwrap()]);
+    let errors = stderr_of_failure(&address, &["export", "--output", file.to_str().unwrap()]);
     assert!(errors.contains("key 'c' or its value isn't text"), "{errors}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), rows, "the previous export must be kept");
-    says(&address, &["export", "--end", "c", "--output", file.to_str().unwrap()]);
+    stdout_of(&address, &["export", "--end", "c", "--output", file.to_str().unwrap()]);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), [rows, "b,\"a\nb, \"\"c\"\"\"\n"].concat());
     let left =
         std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();

@@ -2,7 +2,7 @@
 
 use crate::cli::cluster_commands::node;
 use crate::fixture::{
-    address, await_that, client_at, consecutive_ports, floe, says, signal, start_cluster, temp_dir,
+    address, await_that, client_at, consecutive_ports, floe, signal, start_cluster, stdout_of, temp_dir,
 };
 use floe::Client;
 use std::cell::RefCell;
@@ -109,8 +109,8 @@ fn full_output_fails_only_commands_that_print_a_result() {
     };
     fs::write(dir.path().join("rows.csv"), "key,value\nice,floe\n").unwrap();
     assert_eq!(status("import rows.csv"), Some(0));
-    assert!(says(&address, &["get", "ice"]).contains("floe"));
-    says(&address, &["split", "g", "m"]);
+    assert!(stdout_of(&address, &["get", "ice"]).contains("floe"));
+    stdout_of(&address, &["split", "g", "m"]);
     for line in ["merge g m", "cancel 1", "admit 1", "cert ca", "cert node 1", "cert revoke --serial 1"] {
         assert_eq!(status(line), Some(0), "{line}");
     }

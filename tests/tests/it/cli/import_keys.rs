@@ -2,7 +2,7 @@
 
 use crate::cli::cluster_commands::node;
 use crate::cli::files::imported;
-use crate::fixture::{fails, says, temp_dir};
+use crate::fixture::{stderr_of_failure, stdout_of, temp_dir};
 
 const RAIN: &str = "station,year,rain\nnorth,1971,7\nsouth,1971,8\nnorth,1972,9\n";
 
@@ -20,7 +20,7 @@ fn import_reports_the_number_of_duplicate_keys() {
     );
 
     std::fs::write(&file, format!("{RAIN}\"never closed")).unwrap();
-    fails(&address, &[&["import", file.to_str().unwrap()], &options[..]].concat());
+    stderr_of_failure(&address, &[&["import", file.to_str().unwrap()], &options[..]].concat());
     let (_, stderr) = imported(&address, &file, format!("{RAIN}south,1972,1\n").as_bytes(), &options);
     assert!(stderr.contains("resuming after line 4") && stderr.contains("2 of 4 rows replaced"), "{stderr}");
 }
@@ -47,14 +47,14 @@ fn a_key_may_have_several_columns() {
 
     let file = dir.path().join("gaps.csv");
     std::fs::write(&file, "a,b,c\n,,1\nx,,2\ny\n").unwrap();
-    let errors = |key| fails(&address, &["import", file.to_str().unwrap(), "--key", key]);
+    let errors = |key| stderr_of_failure(&address, &["import", file.to_str().unwrap(), "--key", key]);
     assert!(errors("a,typo").contains("no header names a column \"typo\""));
     let stderr = errors("a,b");
     assert!(
         stderr.contains("line 2: a key needs") && stderr.contains("line 4: it has no column 2"),
         "{stderr}"
     );
-    assert_eq!(says(&address, &["scan"]), "x/\tx,,2\n");
+    assert_eq!(stdout_of(&address, &["scan"]), "x/\tx,,2\n");
 }
 
 #[test]
@@ -94,8 +94,8 @@ fn an_import_that_fails_before_its_first_row_can_be_repeated_with_other_options(
     std::fs::write(&file, format!(r#"{{"features": [{{"id": "a"}}, {{"id": "b"}}], "notes": "{notes}"}}"#))
         .unwrap();
     let import = ["import", "--key", "id", "--value", "id", file.to_str().unwrap()];
-    let errors = fails(&address, &import);
+    let errors = stderr_of_failure(&address, &import);
     assert!(errors.contains("--rows features") && !errors.contains("resumes"), "{errors}");
-    says(&address, &[&import[..], &["--rows", "features"]].concat());
-    assert_eq!(says(&address, &["export", "--values"]), "a\nb\n");
+    stdout_of(&address, &[&import[..], &["--rows", "features"]].concat());
+    assert_eq!(stdout_of(&address, &["export", "--values"]), "a\nb\n");
 }

@@ -59,7 +59,7 @@ fn node_reports_its_recovery_and_stops_cleanly_on_a_signal() {
         node.await_line(expected);
         node.await_line("serves on 127.0.0.1:");
         node.signal(signal);
-        let (rest, status) = node.rest();
+        let (rest, status) = node.wait_with_output();
         assert!(status.success() && rest.contains("stopped"), "{status}: {rest}");
     }
     let verify = floe().args(["wal", "verify"]).arg(dir.path().join("data")).output().unwrap();
@@ -118,7 +118,7 @@ fn local_cluster_does_not_restart_killed_nodes_and_its_nodes_exit_with_it() {
     local.await_line("it isn't restarted");
     await_exit(nodes[1]);
     local.signal("TERM");
-    let (rest, status) = local.rest();
+    let (rest, status) = local.wait_with_output();
     assert!(status.success() && rest.matches(": stopped").count() == 2, "{rest}");
 
     let mut local = start();

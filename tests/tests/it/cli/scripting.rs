@@ -3,7 +3,7 @@
 mod rules;
 
 use crate::cli::cluster_commands::node;
-use crate::fixture::{floe, run, says, temp_dir};
+use crate::fixture::{floe, run, stdout_of, temp_dir};
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -26,7 +26,7 @@ fn get_exits_with_status_1_only_for_a_missing_key() {
 fn printed_binary_keys_are_accepted_by_every_command() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    let says = |command: &[&str]| says(&address, command);
+    let says = |command: &[&str]| stdout_of(&address, command);
     for (key, hex) in [("user\t1", "7573657209 31"), ("\u{1b}[2J", "1b5b324a"), (r"C:\Users\new", "")] {
         let hex = hex.replace(' ', "");
         says(&["put", "--raw", key, "here"]);
@@ -54,18 +54,18 @@ fn printed_binary_keys_are_accepted_by_every_command() {
 fn negative_numbers_are_accepted_as_keys_and_values() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    says(&address, &["put", "temp", "-5"]);
-    says(&address, &["put", "-1.5", "low"]);
-    assert_eq!(says(&address, &["get", "temp"]), "-5\n");
-    assert_eq!(says(&address, &["scan", "--start", "-1.5", "--end", "a"]), "-1.5\tlow\n");
+    stdout_of(&address, &["put", "temp", "-5"]);
+    stdout_of(&address, &["put", "-1.5", "low"]);
+    assert_eq!(stdout_of(&address, &["get", "temp"]), "-5\n");
+    assert_eq!(stdout_of(&address, &["scan", "--start", "-1.5", "--end", "a"]), "-1.5\tlow\n");
 }
 
 #[test]
 fn get_scan_and_admit_print_json_on_request() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    says(&address, &["put", "ice", "drifts"]);
-    let json = |command: &[&str]| -> Value { serde_json::from_str(&says(&address, command)).unwrap() };
+    stdout_of(&address, &["put", "ice", "drifts"]);
+    let json = |command: &[&str]| -> Value { serde_json::from_str(&stdout_of(&address, command)).unwrap() };
     let row = serde_json::json!({ "key": "ice", "value": "drifts" });
     assert_eq!(json(&["get", "--json", "ice"]), row);
     assert_eq!(json(&["scan", "--json"]), row);
@@ -80,7 +80,7 @@ fn commands_exit_quietly_when_their_output_pipe_closes() {
     let rows: String = (0..3000).map(|row| format!("{row}\t{}\n", "x".repeat(1000))).collect();
     let file = dir.path().join("rows.tsv");
     fs::write(&file, rows).unwrap();
-    says(&address, &["import", "--key", "1", file.to_str().unwrap()]);
+    stdout_of(&address, &["import", "--key", "1", file.to_str().unwrap()]);
     for command in [&["scan", "--limit", "0"][..], &["export"], &["status", "--watch"]] {
         let mut command = floe()
             .args(command)

@@ -21,7 +21,7 @@ fn node_does_not_need_a_thread_per_client() {
     let settings =
         format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
     fs::write(&file, settings).unwrap();
-    let node = Process::serving(floe().arg("node").arg("--config").arg(&file));
+    let node = Process::start_node(floe().arg("node").arg("--config").arg(&file));
     let threads = || fs::read_dir(format!("/proc/{}/task", node.id())).unwrap().count();
     let before = threads();
     let clients: Vec<_> = (0..CLIENTS).map(|_| client_at(address)).collect();

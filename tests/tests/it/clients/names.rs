@@ -2,7 +2,7 @@
 //! `/etc/hosts`.
 
 use crate::docs::containers::in_namespaces;
-use crate::fixture::{Process, address, says, temp_dir};
+use crate::fixture::{Process, address, stdout_of, temp_dir};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe_tests::ports::free_ports;
 use std::fs;
@@ -49,7 +49,7 @@ impl HostName {
     }
 
     fn node(&self, words: &str) -> Process {
-        Process::serving(&mut self.floe(&format!("node --set cores=1 {words}")))
+        Process::start_node(&mut self.floe(&format!("node --set cores=1 {words}")))
     }
 
     #[track_caller]
@@ -83,7 +83,7 @@ fn client_skips_node_that_hangs_after_hello() {
     });
     // The relayed hello identifies the leader, so a write might be sent to the hung connection and end with an unknown
     // outcome. A read is retried elsewhere, so only the read uses the host name.
-    says(&pods.free, &["put", "key", "value"]);
+    stdout_of(&pods.free, &["put", "key", "value"]);
     pods.succeeds("get key");
 }
 
@@ -99,5 +99,5 @@ fn peers_skip_unresponsive_addresses() {
         fs::write(pods.dir.path().join(format!("{node}.toml")), settings).unwrap();
         pods.node(&format!("--config {node}.toml"))
     });
-    says(&first, &["put", "key", "value", "--timeout", "30"]);
+    stdout_of(&first, &["put", "key", "value", "--timeout", "30"]);
 }

@@ -17,8 +17,8 @@ fn knows_directory(cluster: &Processes, node: usize, other: usize) -> bool {
 fn move_shard_off_founders(cluster: &Processes) {
     cluster.client().put_blocking("greeting", "hello").unwrap();
     for (from, to) in [("1", "4"), ("2", "5"), ("3", "6")] {
-        cluster.says(&["evict", from]);
-        cluster.says(&["admit", to]);
+        cluster.stdout_of(&["evict", from]);
+        cluster.stdout_of(&["admit", to]);
     }
 }
 
@@ -53,10 +53,10 @@ fn evicted_and_wiped_founders_do_not_bootstrap_their_shard_again() {
     }
     // The advice brings node 1 back, although it has been evicted before and its peers know its previous directory.
     cluster[3].start();
-    cluster.says(&["evict", "1"]);
+    cluster.stdout_of(&["evict", "1"]);
     cluster[1].await_line("creates no shards");
-    cluster.says(&["evict", "4"]);
-    cluster.says(&["admit", "1"]);
+    cluster.stdout_of(&["evict", "4"]);
+    cluster.stdout_of(&["admit", "1"]);
     let status = cluster[1].status();
     let mut voters = status.shards[0].voters.clone();
     voters.sort_unstable();
@@ -69,8 +69,8 @@ fn peers_record_directory_of_node_readmitted_without_restart() {
     let dir = temp_dir();
     let cluster = Processes::start(dir.path(), 3, "shards = 1");
     cluster.client().put_blocking("greeting", "hello").unwrap();
-    cluster.says(&["evict", "3"]);
-    cluster.says(&["admit", "3"]);
+    cluster.stdout_of(&["evict", "3"]);
+    cluster.stdout_of(&["admit", "3"]);
     assert_eq!([1, 2].map(|peer| knows_directory(&cluster, peer, 3)), [true; 2]);
 }
 

@@ -1,7 +1,8 @@
 //! Grows and shrinks a cluster of real nodes through the library's API.
 
 use crate::fixture::{
-    address, await_cluster, await_rest, client_at, drain, join, joining, next_round, small, temp_dir,
+    address, await_cluster, await_settled, client_at, drain, join, joining, small, temp_dir,
+    verify_and_overwrite,
 };
 use floe::{Balance, ClusterError, Config, Engine, NodeId, NodeState, ShardId, Store};
 use std::path::Path;
@@ -21,24 +22,24 @@ fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
     let dir = temp.path();
     let first = Engine::open(founder_config(dir)).unwrap();
     let remote = client_at(first.address().unwrap());
-    next_round(&remote, 0);
+    verify_and_overwrite(&remote, 0);
     let others = ["2", "3", "4"].map(|name| join(dir, name, &first));
-    next_round(&others[2].client(), 1);
-    let cluster = await_rest(&first.client(), 4);
+    verify_and_overwrite(&others[2].client(), 1);
+    let cluster = await_settled(&first.client(), 4);
     assert!(
         cluster.under_replicated == 0 && cluster.nodes.iter().all(|node| node.replicas >= 2),
         "{cluster:?}"
     );
     drain(&others[0].client(), first);
     // This client has been idle since the first node was the only one.
-    next_round(&remote, 2);
+    verify_and_overwrite(&remote, 2);
     drop(others);
     assert!(open_error(founder_config(dir)).contains("start it as they are started"));
     let second = Engine::open(joining(dir, "2", &address())).unwrap();
     let others = ["3", "4"].map(|name| join(dir, name, &second));
     assert_eq!((second.node(), others[1].node()), (NodeId(2), NodeId(4)));
-    next_round(&others[1].client(), 3);
-    assert_eq!(await_rest(&second.client(), 3).nodes[3].address, others[1].address().unwrap());
+    verify_and_overwrite(&others[1].client(), 3);
+    assert_eq!(await_settled(&second.client(), 3).nodes[3].address, others[1].address().unwrap());
 }
 
 /// Node 2 is stopped and declared dead, and its replicas are replaced. Meanwhile three nodes join, and both nodes that
@@ -51,8 +52,8 @@ fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     let second_config = joining(dir, "2", first.address().unwrap());
     let second = Engine::open(second_config.clone()).unwrap();
     let third = join(dir, "3", &first);
-    next_round(&first.client(), 0);
-    let mut policy = await_rest(&first.client(), 3).policy;
+    verify_and_overwrite(&first.client(), 0);
+    let mut policy = await_settled(&first.client(), 3).policy;
     policy.dead_after = Duration::from_secs(1);
     policy.balance = Balance::RepairOnly;
     first.client().set_policy(policy).wait().unwrap();
@@ -64,12 +65,12 @@ fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     });
     drain(&client, first);
     drain(&client, third);
-    next_round(&client, 1);
+    verify_and_overwrite(&client, 1);
     let second = Engine::open(second_config).unwrap();
     await_cluster(&client, |status| status.nodes[1].state == NodeState::Up && second.leaders().is_empty());
-    next_round(&second.client(), 2);
+    verify_and_overwrite(&second.client(), 2);
     client.move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
-    await_rest(&client, 4);
+    await_settled(&client, 4);
     assert_eq!(Vec::from_iter(second.leaders().into_keys()), [ShardId(3)]);
 }
 
@@ -103,5 +104,5 @@ fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
     std::fs::write(dir.join("2/cluster.floe"), later).unwrap();
     assert!(open_error(joining(dir, "2", at)).contains("a newer release wrote cluster.floe"));
     std::fs::remove_file(dir.join("2/cluster.floe")).unwrap();
-    next_round(&join(dir, "2", &first).client(), 0);
+    verify_and_overwrite(&join(dir, "2", &first).client(), 0);
 }

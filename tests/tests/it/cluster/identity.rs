@@ -1,8 +1,8 @@
 //! Checks that nodes and clients identify a peer by its cluster, node id and data directory, not by its address.
 
 use crate::fixture::{
-    GUARD, Node, Processes, address, await_cluster, await_that, client_at, copy_dir, next_round, run_line,
-    temp_dir,
+    GUARD, Node, Processes, address, await_cluster, await_that, client_at, copy_dir, run_line, temp_dir,
+    verify_and_overwrite,
 };
 use floe::remote::{ask_map, ask_notice, ask_status};
 use floe::{Client, ConnectError, NodeState, ScanOptions};
@@ -60,7 +60,7 @@ fn wiped_node_joins_with_new_id_at_its_old_address() {
 fn nodes_keep_working_after_swapping_addresses() {
     let dir = temp_dir();
     let (mut nodes, at) = grow_cluster(dir.path(), 3);
-    next_round(&client_at(&at[0]), 0);
+    verify_and_overwrite(&client_at(&at[0]), 0);
     nodes.kill(&[2, 3]);
     start_at(&mut nodes[2], &at[2]);
     await_that("node 1 finds another node at the address of node 3", || {
@@ -70,7 +70,7 @@ fn nodes_keep_working_after_swapping_addresses() {
     for at in at.iter() {
         await_participating(at);
     }
-    next_round(&client_at(&at[0]), 1);
+    verify_and_overwrite(&client_at(&at[0]), 1);
 }
 
 /// An outdated copy of node 3's data directory is started at another address. The copy must be rejected, and the
@@ -108,7 +108,7 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
 fn recheck_readmits_node_excluded_by_earlier_release() {
     let dir = temp_dir();
     let (mut nodes, at) = grow_cluster(dir.path(), 2);
-    next_round(&client_at(&at[0]), 0);
+    verify_and_overwrite(&client_at(&at[0]), 0);
     nodes[2].kill();
     // Set the first bit of the flags, as that release did when it shut a node out.
     let file = nodes[2].data.join("peers.floe");
@@ -123,7 +123,7 @@ fn recheck_readmits_node_excluded_by_earlier_release() {
     nodes[2].options += " --recheck";
     nodes[2].start();
     await_participating(&at[1]);
-    next_round(&client_at(&at[0]), 1);
+    verify_and_overwrite(&client_at(&at[0]), 1);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Checks that a delayed duplicate of a registry change has no effect. Such a duplicate can come from the socket of a
 //! node that was frozen. Each test records a client's requests, undoes their effects, and then replays them.
 
-use crate::fixture::{GUARD, address, await_cluster, await_rest, client_at, join, small, temp_dir};
+use crate::fixture::{GUARD, address, await_cluster, await_settled, client_at, join, small, temp_dir};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
 use floe_core::protocol::codec;
@@ -69,7 +69,7 @@ fn replayed_policy_and_pin_requests_have_no_effect() {
     let node =
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(temp.path()) })).unwrap();
     let client = node.client();
-    let wanted = await_rest(&client, 1).policy;
+    let wanted = await_settled(&client, 1).policy;
     client.pin(RangePin::prefix("kept/")).wait().unwrap();
     let sent = record(&node, |client| {
         let mut policy = wanted.clone();
@@ -92,7 +92,7 @@ fn replayed_request_does_not_revive_cancelled_drain() {
     let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
     let first = Engine::open(small(founder)).unwrap();
     let client = first.client();
-    let mut policy = await_rest(&client, 1).policy;
+    let mut policy = await_settled(&client, 1).policy;
     policy.balance = Balance::Off;
     policy.replication = 1;
     client.set_policy(policy).wait().unwrap();
@@ -113,16 +113,16 @@ fn replayed_request_does_not_revive_cancelled_split() {
     let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
     let first = Engine::open(small(founder)).unwrap();
     let client = first.client();
-    let mut policy = await_rest(&client, 1).policy;
+    let mut policy = await_settled(&client, 1).policy;
     policy.balance = Balance::Off;
     policy.replication = 1;
     client.set_policy(policy).wait().unwrap();
     // Move the shard's only replica to a node and stop that node, so that the split stays pending. The third node lets
     // the meta shard keep its majority.
     let [second, _third] = ["2", "3"].map(|name| join(temp.path(), name, &first));
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     client.move_replica_blocking(ShardId(1), first.node(), second.node()).unwrap();
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     drop(second);
     await_cluster(&client, |cluster| cluster.node(2).is_some_and(|node| node.state == NodeState::Silent));
     let pending = || client.cluster().wait().unwrap().splits_pending;

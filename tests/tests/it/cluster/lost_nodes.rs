@@ -2,7 +2,7 @@
 //! starting nodes at new addresses, because a node is unreachable for anyone who has not been told its address.
 
 use crate::fixture::{
-    GUARD, address, await_cluster, await_rest, await_that, floe, join, join_at, small, temp_dir,
+    GUARD, address, await_cluster, await_settled, await_that, floe, join, join_at, small, temp_dir,
 };
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ impl Site {
         let founder = Config { listen: Some(address()), shards: 1, ..Config::embedded(dir.path().join("1")) };
         let first = Engine::open(small(founder)).unwrap();
         let [second, third] = ["2", "3"].map(|name| join(dir.path(), name, &first));
-        await_rest(&first.client(), 3);
+        await_settled(&first.client(), 3);
         for node in [&first, &second, &third] {
             await_that("every node knows all three nodes", || {
                 node.cluster().is_some_and(|status| status.is_settled && status.nodes.len() == 3)

@@ -2,7 +2,7 @@
 //! directory or an older copy, its peers must reject it. Following the advice in the error messages must then restore
 //! three complete replicas.
 
-use crate::fixture::{GUARD, Processes, await_rest, await_that, client_at, copy_dir, temp_dir};
+use crate::fixture::{GUARD, Processes, await_settled, await_that, client_at, copy_dir, temp_dir};
 use floe::remote::ask_to_forget_store;
 use floe::{NodeId, ScanOptions};
 use floe_core::placement::Registry;
@@ -55,11 +55,11 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     write_and_read(&cluster, 1);
     let lost = cluster[3].await_line("node 3 takes no part: n3 has a different data directory");
     assert!(lost.contains("`floe evict 3`, then `floe admit 3`"), "{lost}");
-    let status = cluster.fails(&["status"]);
+    let status = cluster.stderr_of_failure(&["status"]);
     assert!(status.contains(lost.trim_end()), "{status}");
     let lost = cluster[3].status();
     assert!(lost.shards.is_empty(), "the wiped node must not bootstrap any shard: {lost:?}");
-    let early = cluster.fails(&["admit", "--patience", "1", "3"]);
+    let early = cluster.stderr_of_failure(&["admit", "--patience", "1", "3"]);
     assert!(
         early.contains("node 3 is a member of shard") && early.contains("run `floe evict 3` first"),
         "{early}"
@@ -67,33 +67,37 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
 
     assert!(
         cluster
-            .says(&["evict", "3"])
+            .stdout_of(&["evict", "3"])
             .contains("member of no shard; each shard has at least 2 of its 3 replicas")
     );
     write_and_read(&cluster, 2);
     let back = cluster[3].await_line("creates no shards");
     assert!(back.contains("`floe evict 3`, then `floe admit 3`"), "{back}");
-    assert!(cluster.says(&["status"]).contains("16 shards have fewer than 3 voters: `floe admit NODE`"));
-    cluster.says(&["admit", "3"]);
+    assert!(cluster.stdout_of(&["status"]).contains("16 shards have fewer than 3 voters: `floe admit NODE`"));
+    cluster.stdout_of(&["admit", "3"]);
     let admitted = cluster[3].status();
     assert!(
         admitted.shards.iter().all(|shard| shard.applied > 1),
         "each votes once it has caught up: {admitted:?}"
     );
-    assert!(cluster.says(&["admit", "3"]).contains("no shard lacks a replica"));
-    assert!(!cluster.says(&["status"]).contains("fewer than"));
+    assert!(cluster.stdout_of(&["admit", "3"]).contains("no shard lacks a replica"));
+    assert!(!cluster.stdout_of(&["status"]).contains("fewer than"));
 
     // Restart node 3 and kill node 1, so that every majority needs node 3. This shows that it votes, has all rows, and
     // is accepted with its new data directory.
     cluster[3].start();
     cluster[1].kill();
     write_and_read(&cluster, 3);
-    let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
+    let refused = cluster.stderr_of_failure(&["evict", "--patience", "1", "3"]);
     for part in ["16 shards are left, and there is no progress", "node 1 doesn't respond at", "start it"] {
         assert!(refused.contains(part), "the eviction must fail while node 1 is down: {refused}");
     }
-    assert!(cluster.fails(&["admit", "1"]).contains("start it first"));
-    assert!(cluster.fails(&["evict", "9"]).contains("there is no node 9; the cluster's nodes are 1, 2, 3"));
+    assert!(cluster.stderr_of_failure(&["admit", "1"]).contains("start it first"));
+    assert!(
+        cluster
+            .stderr_of_failure(&["evict", "9"])
+            .contains("there is no node 9; the cluster's nodes are 1, 2, 3")
+    );
     write_and_read(&cluster, 4);
 }
 
@@ -121,7 +125,7 @@ fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
         }
         // Clear its log output, to check that it repeats the message at the next start.
         fs::write(cluster[3].log_file(), "").unwrap();
-        let status = cluster.fails(&["status"]);
+        let status = cluster.stderr_of_failure(&["status"]);
         assert!(status.contains("n3 runs on an older copy"), "{status}");
         write_and_read(&cluster, round);
         let isolated = cluster[3].status();
@@ -131,11 +135,11 @@ fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
         );
     }
 
-    cluster.says(&["evict", "3"]);
+    cluster.stdout_of(&["evict", "3"]);
     cluster[3].wipe();
     cluster[3].start();
-    cluster.says(&["admit", "3"]);
-    assert!(!cluster.says(&["status"]).contains("FAULTY"));
+    cluster.stdout_of(&["admit", "3"]);
+    assert!(!cluster.stdout_of(&["status"]).contains("FAULTY"));
     cluster[1].kill();
     write_and_read(&cluster, 4);
 }
@@ -147,7 +151,7 @@ fn node_with_outdated_registry_gets_newer_one_from_readmitted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
     write_and_read(&cluster, 0);
-    await_rest(&cluster.client(), 3);
+    await_settled(&cluster.client(), 3);
     let copy = cluster[1].data.join("cluster.floe");
     // The file is saved with a delay, so wait until it binds node 3 to its first directory.
     let lists_directory = |file: Vec<u8>| {
@@ -158,10 +162,10 @@ fn node_with_outdated_registry_gets_newer_one_from_readmitted_node() {
     let outdated = fs::read(&copy).unwrap();
 
     cluster[3].wipe();
-    cluster.says(&["evict", "3"]);
+    cluster.stdout_of(&["evict", "3"]);
     cluster[3].start();
-    cluster.says(&["admit", "3"]);
-    await_rest(&cluster.client(), 3);
+    cluster.stdout_of(&["admit", "3"]);
+    await_settled(&cluster.client(), 3);
 
     cluster[1].kill();
     cluster[2].kill();
@@ -174,10 +178,10 @@ fn node_with_outdated_registry_gets_newer_one_from_readmitted_node() {
 fn evict_does_not_wait_for_previously_evicted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
-    await_rest(&cluster.client(), 3);
-    cluster.says(&["evict", "3"]);
+    await_settled(&cluster.client(), 3);
+    cluster.stdout_of(&["evict", "3"]);
     cluster[3].kill();
-    cluster.says(&["evict", "2"]);
+    cluster.stdout_of(&["evict", "2"]);
 }
 
 /// Both nodes are voters of the meta shard, so that shard loses its majority when node 2 is wiped. By then, only node 1
@@ -187,7 +191,7 @@ fn evict_and_admit_work_without_meta_shard_majority() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 2, "shards = 1");
     let client = cluster.client();
-    await_rest(&client, 2);
+    await_settled(&client, 2);
     client.put_blocking("ice", "floe").unwrap();
     let leave = [floe::MemberChange { node: NodeId(2), to: floe::Seat::Vacant }];
     await_that("node 2 leaves the shard", || {
@@ -199,7 +203,7 @@ fn evict_and_admit_work_without_meta_shard_majority() {
     let evicted = cluster.run(&["evict", "2"]);
     let said = String::from_utf8_lossy(&evicted.stderr);
     assert!(evicted.status.success() && said.contains("hasn't recorded the eviction"), "{evicted:?}");
-    assert!(cluster.says(&["admit", "2"]).contains("has caught up, and votes"));
+    assert!(cluster.stdout_of(&["admit", "2"]).contains("has caught up, and votes"));
     // The shard needs both nodes now.
     cluster[1].start();
     assert_eq!(cluster.client().get_blocking("ice").unwrap().unwrap(), "floe");

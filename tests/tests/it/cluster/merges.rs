@@ -1,6 +1,6 @@
 //! Tests shard merges on real nodes.
 
-use crate::fixture::{GUARD, NamedCounters, await_cluster, said, temp_dir};
+use crate::fixture::{GUARD, NamedCounters, await_cluster, stdout_of_line, temp_dir};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use floe::machine::Machines;
@@ -30,7 +30,7 @@ fn merge_keeps_rows_and_versions_across_restart_and_stale_clients_follow() {
     let [early, late] = [(); 2].map(|()| cluster.connect().unwrap().with_timeout(GUARD));
     assert_eq!([keys(&early), keys(&late)], [["a", "x"]; 2]);
 
-    assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
+    assert!(stdout_of_line(cluster.address(1), "merge m").contains("shard 2 is merged"));
     assert_eq!(keys(&early), ["a", "x"]);
     await_cluster(&client, |status| {
         status.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1)
@@ -104,14 +104,17 @@ fn rejected_merge_names_oversized_shard_or_pin() {
 #[test]
 fn idle_shards_merge_automatically_except_at_manual_boundaries() {
     let (mut cluster, client) = start(1);
-    said(cluster.address(1), "balance --split-size 1");
+    stdout_of_line(cluster.address(1), "balance --split-size 1");
     client.split_blocking("m").unwrap();
     for row in 0..60 {
         client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap();
     }
     await_cluster(&client, |status| status.shards >= 4);
     cluster.restart(1).unwrap();
-    assert!(said(cluster.address(1), "balance --split-size 512 --merge-after 1").contains("merge after 1 s"));
+    assert!(
+        stdout_of_line(cluster.address(1), "balance --split-size 512 --merge-after 1")
+            .contains("merge after 1 s")
+    );
     await_cluster(&client, |status| status.shards <= 2 && status.is_settled);
     assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);

@@ -3,8 +3,8 @@
 
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, side_by_side,
-    temp_dir,
+    Processes, await_cluster, await_settled, client_at, eventually, holds, run_line, side_by_side,
+    stdout_of_line, temp_dir,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,7 +27,7 @@ fn grow_cluster(dir: &Path, count: usize, replication: usize) -> (Processes, Cli
         nodes.add_joining(CORES).start();
     }
     let client = client_at(&nodes[1].address);
-    await_rest(&client, count);
+    await_settled(&client, count);
     (nodes, client)
 }
 
@@ -85,7 +85,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
-    said(&nodes[1].address, "ttl logs/ 1d");
+    stdout_of_line(&nodes[1].address, "ttl logs/ 1d");
     for key in rows() {
         client.put_blocking(key, "before").unwrap();
     }
@@ -111,7 +111,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
         Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
     let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {
         assert!(!nodes[1].data.join("recovery.floe").exists());
-        said(&nodes[1].address, &format!("recover --lost {names}{rest}{empty}"))
+        stdout_of_line(&nodes[1].address, &format!("recover --lost {names}{rest}{empty}"))
     });
     assert!(
         plan.contains("the meta shard continues from node") && plan.contains("Nothing was changed"),
@@ -191,7 +191,7 @@ fn watch_reports_gap_for_writes_lost_in_recovery() {
 
     nodes.kill(&[2, 3]);
     nodes[1].start();
-    said(&nodes[1].address, "recover --lost 2,3 --accept-loss");
+    stdout_of_line(&nodes[1].address, "recover --lost 2,3 --accept-loss");
     let client = client_at(&nodes[1].address);
     assert_eq!(client.get_blocking("lost").unwrap(), None);
     mirror.catch_up(&client);
@@ -202,12 +202,12 @@ fn watch_reports_gap_for_writes_lost_in_recovery() {
 fn range_without_surviving_replica_is_recreated_only_on_request() {
     let dir = temp_dir();
     let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
-    said(&nodes[1].address, "balance --mode off");
+    stdout_of_line(&nodes[1].address, "balance --mode off");
     for _ in 0..2 {
         nodes.add_joining(CORES).start();
     }
-    await_rest(&client, 3);
-    said(&nodes[1].address, "move 1 --from 1 --to 2");
+    await_settled(&client, 3);
+    stdout_of_line(&nodes[1].address, "move 1 --from 1 --to 2");
     let version = client.put_blocking("\x01", "lost").unwrap();
     nodes.kill(&[3]);
     assert!(run_on_first(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
@@ -215,7 +215,7 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
     nodes.kill(&[2]);
     let (status, text) = run_on_first(&nodes, "recover --lost 2 --accept-loss");
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
-    said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
+    stdout_of_line(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
     assert!(client.put_blocking("\x01", "anew").unwrap() > version);
     await_cluster(&client, |status| {
@@ -228,21 +228,21 @@ fn versions_keep_increasing_when_restored_range_is_lost_twice() {
     let dir = temp_dir();
     let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
     let endpoint = nodes[1].address.clone();
-    said(&endpoint, "balance --mode off");
+    stdout_of_line(&endpoint, "balance --mode off");
     for _ in 0..3 {
         nodes.add_joining(CORES).start();
     }
-    await_rest(&client, 4);
-    said(&endpoint, "move 1 --from 1 --to 2");
+    await_settled(&client, 4);
+    stdout_of_line(&endpoint, "move 1 --from 1 --to 2");
     let client = client.exactly_once();
     client.put_blocking("\x01", "saved").unwrap();
     // The second restore raises this range's versions far beyond the wall clock. The other ranges keep their low
     // versions.
     for round in 0..2 {
         let backup = dir.path().join(format!("backup{round}"));
-        said(&endpoint, &format!("backup --prefix \\x01 {}", backup.display()));
+        stdout_of_line(&endpoint, &format!("backup --prefix \\x01 {}", backup.display()));
         client.delete_blocking("\x01").unwrap();
-        said(&endpoint, &format!("restore {}", backup.display()));
+        stdout_of_line(&endpoint, &format!("restore {}", backup.display()));
     }
     let mut version = client.put_blocking("\x01", "restored").unwrap();
     for _ in 0..2 {
@@ -250,7 +250,7 @@ fn versions_keep_increasing_when_restored_range_is_lost_twice() {
         let explanation = eventually(|| client.explain(client_at(&endpoint).shard_of("\x01")).wait());
         let [holder] = explanation.voters[..] else { panic!("one voter") };
         nodes.kill(&[holder as usize]);
-        said(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
+        stdout_of_line(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
         let next = client.put_blocking("\x01", "recreated").unwrap();
         assert!(next > version, "{next} follows {version}");
         version = next;
@@ -270,7 +270,7 @@ fn lost_meta_shard_is_rebuilt_from_registry_copy() {
     nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
     let survivor = nodes.running().next().expect("the meta shard has three voters").address.clone();
     let names = Vec::from_iter(voters.iter().map(u64::to_string)).join(",");
-    said(&survivor, &format!("recover --lost {names} --accept-loss"));
+    stdout_of_line(&survivor, &format!("recover --lost {names} --accept-loss"));
     nodes.add(&format!("--join {survivor} {CORES}")).start();
     let client = client_at(&survivor);
     client.split_blocking("m").unwrap();
@@ -289,8 +289,9 @@ fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     let shard = ShardId(1);
     let endpoint = nodes[1].address.clone();
     let voters = || client.explain(shard).wait().unwrap().voters;
-    let move_replica = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
-    said(&endpoint, "balance --mode off");
+    let move_replica =
+        |from: u64, to: u64| stdout_of_line(&endpoint, &format!("move 1 --from {from} --to {to}"));
+    stdout_of_line(&endpoint, "balance --mode off");
     if voters().contains(&1) {
         move_replica(1, (2..).find(|node| !voters().contains(node)).unwrap());
     }

@@ -15,7 +15,7 @@ use self::nodes::{
     start, term_sum,
 };
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
-use crate::fixture::{GUARD, Processes, await_cluster, released_floe, said, temp_dir};
+use crate::fixture::{GUARD, Processes, await_cluster, released_floe, stdout_of_line, temp_dir};
 use floe::Client;
 use std::io::Write;
 use std::path::Path;
@@ -91,7 +91,7 @@ fn hundred_thousand_shards_idle_cheaply_after_start_and_restart() {
         let bytes = (memory_bytes(&nodes) - fixed_bytes) / (3 * SHARDS);
         let leaders = leader_counts(&nodes);
         println!("idle: {percents:.1?} % of a CPU, {bytes} B per replica, leaders {leaders:?}");
-        let status = timed(|| drop(said(&nodes[1].address, "status")));
+        let status = timed(|| drop(stdout_of_line(&nodes[1].address, "status")));
         let client = timed(|| _ = connect(&nodes).put_blocking(phase, "1").unwrap());
         println!("floe status takes {status:.2?}, a new client's first put {client:.2?}");
         assert_eq!(connect(&nodes).get_blocking("first start").unwrap().unwrap(), "1");
@@ -180,7 +180,7 @@ fn leaders_rebalance_after_import_splits_shards() {
     policy.split_bytes = 4 << 20;
     client.set_policy(policy).wait().unwrap();
     let failures = under_load(&client, || {
-        said(&nodes[1].address, &format!("import --key 1 {}", file.display()));
+        stdout_of_line(&nodes[1].address, &format!("import --key 1 {}", file.display()));
         assert_leaders_even_out(&nodes, "an import");
     });
     assert!(client.shards().len() >= 48, "{} shards", client.shards().len());

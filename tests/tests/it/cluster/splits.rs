@@ -1,7 +1,8 @@
 //! Tests shard splits on real nodes: manual, by size and by load.
 
 use crate::fixture::{
-    MinimalMachine, address, await_cluster, await_rest, client_of, join, said, side_by_side, small, temp_dir,
+    MinimalMachine, address, await_cluster, await_settled, client_of, join, side_by_side, small,
+    stdout_of_line, temp_dir,
 };
 use floe::{Bytes, Client, Config, Engine, RangePin, ScanOptions, Settings, Store, WriteBatch, WriteError};
 use floe_shard::MemoryStore;
@@ -85,7 +86,7 @@ fn boundary_of_maximum_key_length_survives_restart() {
         client.split_all_blocking(&[&longest[..], &longest[1..], next]).unwrap();
         client.put_blocking(&longest, "first").unwrap();
         assert_eq!(client.scan_blocking(ScanOptions::default().reverse()).unwrap()[3].key, longest);
-        await_rest(&client, 1);
+        await_settled(&client, 1);
     }
 }
 
@@ -116,7 +117,7 @@ fn stale_remote_clients_are_rerouted_or_get_spans_shards_error() {
 fn growing_shard_splits_and_spreads_over_nodes_and_cores() {
     let dir = temp_dir();
     let first = Engine::open(founder_config(dir.path())).unwrap();
-    said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
+    stdout_of_line(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
     let second = join(dir.path(), "2", &first);
     fill(&client_of(&second), 1500);
     let replicas = || [&first, &second].into_iter().flat_map(|node| node.status().shards);
@@ -133,7 +134,7 @@ fn growing_shard_splits_and_spreads_over_nodes_and_cores() {
     });
     assert_eq!(BTreeSet::from_iter(replicas().map(|replica| replica.core)).len(), 2);
     assert_all_rows(&second.client(), 1500);
-    assert!(await_rest(&first.client(), 2).shards <= 16, "halves count only their own rows");
+    assert!(await_settled(&first.client(), 2).shards <= 16, "halves count only their own rows");
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn busy_shard_splits_by_load_but_single_hot_key_does_not() {
     let node = Engine::open(founder_config(dir.path())).unwrap();
     let client = node.client();
     client.split_blocking("table/").unwrap();
-    said(node.address().unwrap(), "balance --split-load 20 --timeout 60");
+    stdout_of_line(node.address().unwrap(), "balance --split-load 20 --timeout 60");
     await_cluster(&client, |status| {
         let calls = (0..100).flat_map(|row| [client.put("hot", "1"), client.put(key(row * 37 % 100), "1")]);
         for call in Vec::from_iter(calls) {
@@ -176,7 +177,7 @@ fn miss_split(is_needed: bool) {
     let third_config = joining("3");
     let second = Engine::open(joining("2")).unwrap();
     let third = Engine::open(third_config.clone()).unwrap();
-    await_rest(&first.client(), 3);
+    await_settled(&first.client(), 3);
     drop(third);
     first.client().split_blocking(key(200)).unwrap();
     for _ in 0..4 {
@@ -201,7 +202,7 @@ fn initial_boundaries_are_enforced_and_split_and_pin_commands_work() {
     let first = open(&["a, \\b", "users/"]).unwrap();
     let second = join(dir.path(), "2", &first);
     assert_eq!(starts(&second.client()), ["", "a, \\b", "users/"]);
-    let says = |line| said(second.address().unwrap(), line);
+    let says = |line| stdout_of_line(second.address().unwrap(), line);
     assert_eq!(says("pin users/ --no-split --timeout 60"), "pinned: \"users/\"..\"users0\" (no split)\n");
     let refused = first.client().split_blocking("users/m").unwrap_err();
     assert!(refused.to_string().contains("is within the pin"), "{refused}");

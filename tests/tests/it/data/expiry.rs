@@ -62,8 +62,8 @@ fn ttl_command_validates_rules_and_backup_preserves_them() {
     };
     cluster.client(1).put_blocking("s/1", "").unwrap();
     assert_rejected("ttl s/ 1h", 1, "--accept-loss");
-    said(address, "ttl s/ 1h --accept-loss");
-    let listed = said(address, "ttl s/ 2d");
+    stdout_of_line(address, "ttl s/ 1h --accept-loss");
+    let listed = stdout_of_line(address, "ttl s/ 2d");
     assert_eq!(listed, "expires: \"s/\"..\"s0\" after 2d\n");
     assert_rejected("ttl s/ 1d", 1, "--accept-loss");
     assert_rejected("ttl s/x 1h", 2, "overlaps");
@@ -71,10 +71,10 @@ fn ttl_command_validates_rules_and_backup_preserves_them() {
     assert_rejected("ttl t --end a 1h", 2, "empty");
     assert_rejected("ttl t --remove", 1, "no rule");
     assert!(cluster.client(1).admin().set_ttl_blocking("t".."", Some(SECOND)).is_err());
-    says(address, &["backup", &saved]);
-    says(other.address(1), &["restore", &saved]);
-    assert_eq!(said(other.address(1), "ttl"), listed);
-    assert_eq!(said(address, "ttl s/ --remove --json"), "{\"rules\":[]}\n");
+    stdout_of(address, &["backup", &saved]);
+    stdout_of(other.address(1), &["restore", &saved]);
+    assert_eq!(stdout_of_line(other.address(1), "ttl"), listed);
+    assert_eq!(stdout_of_line(address, "ttl s/ --remove --json"), "{\"rules\":[]}\n");
 }
 
 #[test]

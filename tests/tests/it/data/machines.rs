@@ -1,7 +1,7 @@
 //! Tests custom state machines on real nodes, through `floe::machine`, `Client::execute` and `Client::query`.
 
 use crate::fixture::{
-    GUARD, NamedCounters, address, await_rest, await_that, client_of, side_by_side, small, temp_dir,
+    GUARD, NamedCounters, address, await_settled, await_that, client_of, side_by_side, small, temp_dir,
 };
 use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
@@ -55,7 +55,7 @@ fn commands_and_queries_work_through_every_node_and_follow_splits() {
     let dir = temp_dir();
     let addresses = [address(), address(), address()];
     let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
-    await_rest(&nodes[0].client(), 3);
+    await_settled(&nodes[0].client(), 3);
     let clients = Vec::from_iter(nodes.iter().flat_map(|node| [node.client(), client_of(node)]));
     let mut versions = Vec::new();
     for (count, client) in (1..).zip(&clients) {
@@ -184,7 +184,7 @@ fn follower_state_from_snapshot_survives_split_and_restart() {
         let addresses = [address(), address(), address()];
         let open = |at| founder(dir.path(), &addresses, at, has_files);
         let [first, second, third] = [0, 1, 2].map(open);
-        await_rest(&first.client(), 3);
+        await_settled(&first.client(), 3);
         let read = |engine: &Engine, key: &str| {
             engine
                 .client()

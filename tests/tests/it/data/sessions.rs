@@ -1,7 +1,9 @@
 //! Tests the results that client sessions keep for exactly-once writes: when nodes are killed, when the results expire,
 //! and in a cluster with two releases.
 
-use crate::fixture::{GUARD, Processes, await_rest, await_that, eventually, released_floe, small, temp_dir};
+use crate::fixture::{
+    GUARD, Processes, await_settled, await_that, eventually, released_floe, small, temp_dir,
+};
 use floe::{BusyReason, Config, Engine, WriteError};
 use std::collections::VecDeque;
 
@@ -22,7 +24,7 @@ fn exactly_once_additions_have_known_outcomes_despite_leader_kills() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     let client = cluster.client();
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     let handles = [(); HANDLES].map(|()| client.exactly_once());
     let mut open = VecDeque::new();
     let mut sums = Vec::new();
@@ -83,7 +85,7 @@ fn sessions_expire_only_after_upgrade_is_complete() {
     cluster[1].with_metrics().start();
     cluster[2].start();
     let client = cluster.client();
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     let add = |sum| assert_eq!(client.exactly_once().add_blocking("count", 1), Ok(sum));
     client.transfer_leadership_blocking(floe::ShardId(1), floe::NodeId(2)).unwrap();
     for sum in 1..=20 {

@@ -95,8 +95,8 @@ fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
     let mut nodes = Processes::start(dir.path(), 3, "cores = 1");
     let client = &nodes.client().exactly_once();
     let mut mirror = Mirror::default();
-    await_rest(client, 3);
-    nodes.says(&["balance", "--mode", "off"]);
+    await_settled(client, 3);
+    nodes.stdout_of(&["balance", "--mode", "off"]);
     mirror.catch_up(client);
     std::thread::scope(|scope| {
         let (_running, stop) = channel::<()>();
@@ -118,12 +118,12 @@ fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
         for (node, key) in [(1, "g"), (2, "n"), (3, "t")] {
             client.admin().split_blocking(key).unwrap();
             nodes[node].start();
-            await_rest(client, 3);
+            await_settled(client, 3);
         }
         nodes.add_joining("--set cores=2").start();
-        await_rest(client, 4);
+        await_settled(client, 4);
         let shard = client.admin().shards()[1].0;
-        nodes.says(&["move", &shard.0.to_string(), "--from", "1", "--to", "4"]);
+        nodes.stdout_of(&["move", &shard.0.to_string(), "--from", "1", "--to", "4"]);
         eventually(|| client.admin().transfer_leadership(shard, NodeId(4)).wait());
         client.admin().merge_blocking("t").unwrap();
     });
@@ -132,7 +132,7 @@ fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
     let lines =
         mirror.rows.iter().map(|(key, value)| format!("{}\t{}\n", key.escape_ascii(), value.escape_ascii()));
     assert_eq!(
-        nodes.says(&["export", "--format", "tsv", "--start", "b", "--end", "y"]),
+        nodes.stdout_of(&["export", "--format", "tsv", "--start", "b", "--end", "y"]),
         String::from_iter(lines)
     );
 }
@@ -223,7 +223,7 @@ fn watch_command_prints_events_and_resumes_from_printed_cursor() {
     let address = cluster.address(1);
     let file = dir.path().join("cursor");
     let version = client.put_blocking("a\"", [0xff]).unwrap();
-    let first = said(address, "watch --prefix a --once");
+    let first = stdout_of_line(address, "watch --prefix a --once");
     let rows = format!(
         r#"{{"event":"rows","start":"a","end":"b","rows":[{{"key":"a\"","value_hex":"ff","version":{version}}}]}}"#
     );
@@ -240,22 +240,22 @@ fn watch_command_prints_events_and_resumes_from_printed_cursor() {
         r#"[{"op":"delete","key":"a1"},{"op":"delete_range","start":"a","end":"b"},{"op":"put","#,
     );
     watch.signal("TERM");
-    let (rest, status) = watch.rest();
+    let (rest, status) = watch.wait_with_output();
     assert!(status.success() && rest.lines().last().unwrap().starts_with(r#"{"event":"cursor""#), "{rest}");
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut without_reader = floe().args(["watch", "--endpoints", address]).stdout(writer).spawn().unwrap();
     await_that("the command exits without a reader", || without_reader.try_wait().unwrap().is_some());
     std::fs::write(&file, "floe1.0").unwrap();
-    assert!(fails(address, &words).contains("cursor: the cursor is corrupt"));
+    assert!(stderr_of_failure(address, &words).contains("cursor: the cursor is corrupt"));
 }
 
 #[test]
 fn expiry_deletes_are_not_routed_through_placement_driver() {
     let cluster = start_cluster(3, |node| node.set("shards", 1));
     let client = cluster.connect().unwrap();
-    await_rest(&client, 3);
-    said(cluster.address(1), "balance --mode off");
+    await_settled(&client, 3);
+    stdout_of_line(cluster.address(1), "balance --mode off");
     let driver = client.admin().status().wait().unwrap().meta_leader;
     let leader = driver % 3 + 1;
     eventually(|| client.admin().transfer_leadership(client.shard_of("k"), NodeId(leader)).wait());

@@ -2,7 +2,8 @@
 //! namespace, with its own loopback address. The test maintains a hosts file in place of the cluster's DNS.
 
 use crate::fixture::{
-    GUARD, Process, await_cluster, await_rest, await_that, floe, http, next_round, signal, temp_dir,
+    GUARD, Process, await_cluster, await_settled, await_that, floe, http, signal, temp_dir,
+    verify_and_overwrite,
 };
 use floe::Client;
 use floe_tests::ports::free_ports;
@@ -51,7 +52,7 @@ impl Pod {
         signal(self.pid, "TERM");
         let mut process = self.process;
         process.await_line("stopped");
-        assert!(process.rest().1.success());
+        assert!(process.wait_with_output().1.success());
     }
 }
 
@@ -125,7 +126,7 @@ impl StatefulSet {
             self.await_health(pod, "200");
         }
         let client = Client::connect(&[format!("{}:{}", pods[0].ip, self.port)]).unwrap().with_timeout(GUARD);
-        await_rest(&client, 3);
+        await_settled(&client, 3);
         await_cluster(&client, |status| status.nodes.len() == 3 && status.under_replicated == 0);
         client
     }
@@ -140,26 +141,26 @@ fn pods_bootstrap_through_one_dns_name_and_survive_address_changes() {
         return;
     };
     assert!(pods[0].process.await_line("serves on").ends_with("process 1"));
-    next_round(&set.await_fully_replicated(&pods), 0);
+    verify_and_overwrite(&set.await_fully_replicated(&pods), 0);
 
     // Do a rolling update while `FOUNDER` is still set.
     for (round, pod) in (1..).zip([2, 1, 0]) {
         set.run_pre_stop_hook(&pods[pod]);
         pods.remove(pod).terminate();
         pods.insert(pod, set.start(pod).unwrap());
-        next_round(&set.await_fully_replicated(&pods), round);
+        verify_and_overwrite(&set.await_fully_replicated(&pods), round);
     }
 
     // Kill all pods. They restart at new addresses, so every address that they remember is stale.
     set.founder = "";
     for pod in pods.drain(..) {
         signal(pod.pid, "KILL");
-        pod.process.rest();
+        pod.process.wait_with_output();
     }
     pods.push(set.start(0).unwrap());
     set.await_health(&pods[0], "503");
     pods.extend([1, 2].map(|pod| set.start(pod).unwrap()));
-    next_round(&set.await_fully_replicated(&pods), 4);
+    verify_and_overwrite(&set.await_fully_replicated(&pods), 4);
 
     let by_name = set.in_pod(&format!("floe get @ --endpoints floe:{}", set.port)).unwrap().output().unwrap();
     assert!(by_name.status.success(), "{by_name:?}");

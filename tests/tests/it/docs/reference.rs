@@ -171,7 +171,7 @@ fn metrics() -> String {
     let [listen, scrape] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
     let tls = "--ca certs/ca.crt --cert certs/node-1.crt --key certs/node-1.key";
     let line = format!("node --new --set cores=1 --listen {listen} --metrics {scrape} {tls}");
-    let _node = Process::serving(&mut command(&line));
+    let _node = Process::start_node(&mut command(&line));
     let served = all_metrics(&scrape);
     let after = |prefix: &'static str| {
         served.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))

@@ -111,7 +111,7 @@ impl Terminal {
     fn stop_jobs(self) {
         for job in self.jobs {
             job.signal("TERM");
-            let (printed, status) = job.rest();
+            let (printed, status) = job.wait_with_output();
             assert!(status.success(), "{status}: {printed}");
         }
     }

@@ -1,7 +1,7 @@
 //! Checks that a value can be committed even if sending it takes longer than the election timeout. This requires that
 //! heartbeats do not queue behind it.
 
-use crate::fixture::{await_rest, drivers, on_driver, side_by_side, temp_dir};
+use crate::fixture::{await_settled, drivers, on_driver, side_by_side, temp_dir};
 use floe::{Config, Engine, Member, NodeId};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
@@ -49,7 +49,7 @@ fn check_large_values_cause_no_election(driver: &str) {
     let client = engines[0].client();
     client.put_blocking("small", "value").unwrap();
     // The meta shard may hold its first election after that of the other shard.
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     let elections = || engines.iter().map(|engine| engine.metrics().elections).sum::<u64>();
     let before = elections();
     for number in 0..3 {

@@ -1,6 +1,6 @@
 //! Tests which I/O driver a node selects, with and without io_uring.
 
-use crate::fixture::{Process, address, floe, said, temp_dir};
+use crate::fixture::{Process, address, floe, stdout_of_line, temp_dir};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -26,11 +26,11 @@ fn without_io_uring_node_falls_back_to_epoll_and_warns_once() {
         let dir = temp_dir();
         let (mut command, address) = node_without_io_uring(dir.path(), setting);
         let log = dir.path().join("log");
-        let _node = Process::serving(command.stderr(fs::File::create(&log).unwrap()));
-        said(&address, "put key value");
-        assert_eq!(said(&address, "get key").trim(), "value");
-        assert!(said(&address, "status").lines().nth(1).unwrap().ends_with(" epoll"));
-        assert!(said(&address, "status --json").contains("\"driver\": \"epoll\""));
+        let _node = Process::start_node(command.stderr(fs::File::create(&log).unwrap()));
+        stdout_of_line(&address, "put key value");
+        assert_eq!(stdout_of_line(&address, "get key").trim(), "value");
+        assert!(stdout_of_line(&address, "status").lines().nth(1).unwrap().ends_with(" epoll"));
+        assert!(stdout_of_line(&address, "status --json").contains("\"driver\": \"epoll\""));
         let log = fs::read_to_string(log).unwrap();
         let warned = log.lines().filter(|line| line.contains("runs on epoll") && line.contains("io_uring"));
         assert_eq!(warned.count(), warnings, "{log}");

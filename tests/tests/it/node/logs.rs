@@ -1,6 +1,6 @@
 //! An operator can reconstruct what a cluster did from the log output of its nodes, and bursts do not flood it.
 
-use crate::fixture::{Processes, await_rest, eventually, floe, holds, temp_dir};
+use crate::fixture::{Processes, await_settled, eventually, floe, holds, temp_dir};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -19,7 +19,7 @@ fn start(dir: &Path, nodes: usize, shards: usize, log_filter: &'static str) -> P
         cluster[node].log_filter = log_filter;
     }
     cluster.start_together(floe);
-    await_rest(&cluster.client(), nodes);
+    await_settled(&cluster.client(), nodes);
     cluster
 }
 
@@ -79,10 +79,10 @@ fn move_and_failover_can_be_reconstructed_from_logs() {
     let joining = cluster.add_joining(options);
     joining.log_filter = "info";
     joining.start();
-    await_rest(&cluster.client(), 4);
+    await_settled(&cluster.client(), 4);
     await_line(&cluster, json!({ "message": "node joined", "node": 2, "peer": 4 }));
 
-    cluster.says(&["move", "1", "--from", "3", "--to", "4"]);
+    cluster.stdout_of(&["move", "1", "--from", "3", "--to", "4"]);
     await_line(&cluster, json!({ "message": "move started", "shard": 1, "from_node": 3, "to_node": 4 }));
     await_line(&cluster, json!({ "message": "replica created", "shard": 1, "node": 4 }));
     let installed = await_line(&cluster, json!({ "message": "snapshot installed", "shard": 1, "node": 4 }));
@@ -109,7 +109,7 @@ fn move_and_failover_can_be_reconstructed_from_logs() {
     let (new_term, successor) = await_leaders(&cluster, 2)[&1];
     assert!(new_term > old_term && successor != victim, "n{successor} leads in term {new_term}");
 
-    cluster.says(&["balance", "--dead-after", "1"]);
+    cluster.stdout_of(&["balance", "--dead-after", "1"]);
     await_line(
         &cluster,
         json!({ "message": "node state changed", "node": successor, "peer": victim, "state": "dead" }),
@@ -208,7 +208,7 @@ fn logs_distinguish_leadership_transfer_from_election() {
     await_line(&cluster, json!({ "message": message, "shard": 1, "term": term, "node": new, "peer": old }));
 
     cluster[old as usize].start();
-    await_rest(&cluster.client(), 3);
+    await_settled(&cluster.client(), 3);
     let (term, leader) = await_leaders(&cluster, 1)[&1];
     cluster[leader as usize].kill();
     await_leaders(&cluster, 1);

@@ -14,7 +14,7 @@ fn with_cores(node: EngineBuilder, cores: u16) -> EngineBuilder {
 #[test]
 fn split_places_new_shards_on_emptiest_cores() {
     let cluster = start_cluster(1, |node| with_cores(node, 16));
-    await_rest(&cluster.client(1), 1);
+    await_settled(&cluster.client(1), 1);
     cluster.client(1).admin().split_all_blocking(&Vec::from_iter((1..48).map(|key| [key]))).unwrap();
     let mut counts = [0; 16];
     for shard in eventually(|| holds(cluster.engine(1).leaders(), |all| all.len() == 48)).keys() {
@@ -79,9 +79,9 @@ fn each_client_lane_has_own_connection_and_keeps_write_order() {
 #[test]
 fn pin_keeps_leader_label_separate_from_replica_labels() {
     let cluster = start_cluster(1, |node| node.set("labels", "disk=ssd"));
-    await_rest(&cluster.client(1), 1);
+    await_settled(&cluster.client(1), 1);
     assert!(
-        said(cluster.address(1), "pin a --label disk=ssd --leader zone=a")
+        stdout_of_line(cluster.address(1), "pin a --label disk=ssd --leader zone=a")
             .contains("led from zone=a, on disk=ssd")
     );
     await_cluster(&cluster.client(1), |status| {

@@ -1,7 +1,7 @@
 //! Tests a node's metrics and health checks, and the monitoring files in `docs/` that use them.
 
 use crate::fixture::{
-    Process, Processes, address, all_metrics, client_at, eventually, floe, holds, says, temp_dir,
+    Process, Processes, address, all_metrics, client_at, eventually, floe, holds, stdout_of, temp_dir,
 };
 use crate::tls::Ca;
 use floe::{Client, Tls};
@@ -40,7 +40,7 @@ fn metrics_page() -> String {
         "127.0.0.1:9101" => metrics.clone(),
         _ => word.to_owned(),
     };
-    let _node = Process::serving(floe().env("RUST_LOG", "error").args(started.split(' ').map(own)));
+    let _node = Process::start_node(floe().env("RUST_LOG", "error").args(started.split(' ').map(own)));
     let client = Client::connect_with(&[&address], &authority.client("app", None)).unwrap();
     for row in 0..5_u8 {
         client.put_blocking([row], "value").unwrap();
@@ -226,7 +226,7 @@ fn drained_node_is_unhealthy() {
     let mut cluster = start_with_metrics(dir.path(), "--set replication=1");
     cluster.add_joining("--set cores=1").with_metrics().start();
     cluster[2].await_page("/health", "200", "ok");
-    says(&cluster[1].address, &["drain", "2"]);
+    stdout_of(&cluster[1].address, &["drain", "2"]);
     cluster[2].await_page("/health", "503", "node 2 was drained");
     cluster[1].await_page("/health", "200", "ok");
 }
@@ -271,7 +271,7 @@ fn pin_command_accepts_labels_in_syntax_of_labels_setting() {
     let node = cluster.add("--new --set cores=1");
     node.spawn(node.command(floe()).args(["--set", "labels=zone=a, disk=ssd"])).await_line("serves on");
     let output =
-        says(&node.address, &["pin", "p/", "--label", "zone=a, disk=ssd", "--json", "--timeout", "60"]);
+        stdout_of(&node.address, &["pin", "p/", "--label", "zone=a, disk=ssd", "--json", "--timeout", "60"]);
     let pins: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(pins["pins"][0]["labels"], serde_json::json!(["zone=a", "disk=ssd"]));
     let client = client_at(&node.address);
@@ -302,7 +302,7 @@ fn health_problem_metric_is_labeled_with_problem_kind() {
             page.lines().filter_map(|line| line.strip_prefix("floe_health_problem")?.strip_suffix(" 1"));
         Vec::from_iter(all.map(str::to_owned))
     };
-    says(&cluster[1].address, &["drain", "2"]);
+    stdout_of(&cluster[1].address, &["drain", "2"]);
     eventually(|| holds(problems(2), |kinds| kinds.iter().any(|kind| kind == "{kind=\"isolated\"}")));
     eventually(|| holds(problems(1), Vec::is_empty));
 }

@@ -60,7 +60,7 @@ fn cores_are_pinned_within_cpu_affinity_mask() {
         let mut command = Command::new("taskset");
         command.arg("-c").arg(Vec::from_iter(given.iter().map(usize::to_string)).join(","));
         command.arg(inner.get_program()).args(inner.get_args()).current_dir(dir.path());
-        let process = Process::serving(command.env("RUST_LOG", "error"));
+        let process = Process::start_node(command.env("RUST_LOG", "error"));
         for core in 0..3 {
             let name = format!("floe-n1-c{core}\n");
             let threads = fs::read_dir(format!("/proc/{}/task", process.id())).unwrap().flatten();
@@ -105,7 +105,7 @@ fn node_accepts_writes_on_file_system_that_reports_no_size() {
         "mkdir data; mount -t ramfs floe-test data; exec floe node --new --dir data --set cores=1 --listen {at}"
     );
     let Some(mut command) = in_namespaces(dir.path(), &script) else { return };
-    let _node = Process::serving(&mut command);
+    let _node = Process::start_node(&mut command);
     let client = client_at(&at);
     client.put_blocking("key", "value").unwrap();
     let report = client.admin().compact_blocking(.., |_| {}).unwrap();

@@ -24,7 +24,7 @@ fn node_with_hung_file_call_exits_on_second_signal_or_stop_timeout() {
             std::thread::sleep(Duration::from_secs(3));
             process.signal("TERM");
         }
-        assert_eq!(process.rest().1.code(), Some(2));
+        assert_eq!(process.wait_with_output().1.code(), Some(2));
         assert_eq!(begun.elapsed() < Duration::from_secs(25), signals == 2);
     });
 }

@@ -53,7 +53,7 @@ fn start(dir: &Path, members: &[Member], node: u64) -> Process {
     settings.set("raft.append_entries_max", "100").unwrap();
     let file = dir.join(format!("{node}.toml"));
     std::fs::write(&file, config_file::explain_settings(&settings)).unwrap();
-    Process::serving(floe().args(["node", "--config"]).arg(file).env("RUST_LOG", "error"))
+    Process::start_node(floe().args(["node", "--config"]).arg(file).env("RUST_LOG", "error"))
 }
 
 #[test]

@@ -22,7 +22,7 @@
 //! backup of that cluster from before the transfers.
 
 use crate::fixture::{
-    GUARD, Process, address, await_cluster, await_rest, await_that, client_of, drain, floe, join, join_at,
+    GUARD, Process, address, await_cluster, await_settled, await_that, client_of, drain, floe, join, join_at,
     lacks_io_uring, side_by_side, start_cluster, temp_dir,
 };
 use floe::{
@@ -87,7 +87,7 @@ fn first_release_cluster_opens_grows_and_survives_draining_a_founder() {
     let mut engines = open_cluster(&dir.path().join("cluster"));
     let newcomer = join(dir.path(), "newcomer", &engines[0]);
     let client = newcomer.client();
-    let cluster = await_rest(&client, 4);
+    let cluster = await_settled(&client, 4);
     assert_eq!(
         (cluster.policy.balance, cluster.nodes[3].replicas),
         (floe::Balance::Off, 0),
@@ -125,7 +125,7 @@ fn second_release_cluster_opens_intact_at_new_addresses() {
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client().with_timeout(GUARD);
-    let cluster = await_rest(&client, 3);
+    let cluster = await_settled(&client, 3);
     assert_eq!((cluster.shards, cluster.policy.dead_after.as_secs()), (7, 77));
     assert_has_rows_and_pin(&client);
 }
@@ -147,7 +147,7 @@ fn third_release_cluster_opens_intact_and_keeps_version_until_upgrade_finish() {
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client();
-    let cluster = await_rest(&client, 3);
+    let cluster = await_settled(&client, 3);
     assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::V0_3));
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
@@ -172,7 +172,7 @@ fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features(
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client().with_timeout(GUARD);
-    let cluster = await_rest(&client, 3);
+    let cluster = await_settled(&client, 3);
     assert_eq!(cluster.version, ClusterVersion::V0_4);
     assert_eq!(cluster.node(4).unwrap().state, floe::NodeState::Gone);
     let ttls = client.admin().ttls_blocking().unwrap();
@@ -237,7 +237,7 @@ fn fifth_release_cluster_resolves_staged_commits_and_keeps_old_mutation_rules() 
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client().with_timeout(GUARD);
-    assert_eq!(await_rest(&client, 3).version, ClusterVersion::V0_5);
+    assert_eq!(await_settled(&client, 3).version, ClusterVersion::V0_5);
     assert_has_rows_of_the_fifth_release(&client);
 
     let lease_version = || client.get_versioned_blocking("A/lease").unwrap().unwrap().version;
@@ -372,7 +372,7 @@ fn first_release_config_file_starts_node_with_all_old_metrics() {
     std::fs::write(&file, text.replace("127.0.0.1:7401", &address)).unwrap();
     let mut command = floe();
     command.current_dir(dir.path()).args(["node", "--metrics", &metrics, "--config"]).arg(&file);
-    let _node = Process::serving(command.env("RUST_LOG", "error"));
+    let _node = Process::start_node(command.env("RUST_LOG", "error"));
     let mut served = String::new();
     let mut socket = TcpStream::connect(&metrics).unwrap();
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();

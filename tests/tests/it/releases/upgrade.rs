@@ -5,7 +5,8 @@
 mod rollback;
 
 use crate::fixture::{
-    GUARD, Processes, await_rest, eventually, floe, holds, join_at, next_round, released_floe, said, temp_dir,
+    GUARD, Processes, await_settled, eventually, floe, holds, join_at, released_floe, stdout_of_line,
+    temp_dir, verify_and_overwrite,
 };
 use crate::tls::Ca;
 use floe::testing::Cluster;
@@ -38,12 +39,12 @@ fn first_release_cluster_survives_rolling_upgrade_and_grows() {
     }
     let addresses = cluster.addresses();
     let connect = || Client::connect(&addresses).unwrap().with_timeout(GUARD);
-    next_round(&connect(), 0);
+    verify_and_overwrite(&connect(), 0);
     let authority = Ca::new();
     for node in 1..=3_u8 {
         cluster[node.into()].stop();
         // While node 2 is down, a majority consists of one node of each build.
-        next_round(&connect(), 2 * node - 1);
+        verify_and_overwrite(&connect(), 2 * node - 1);
         // Node 2 gets no TLS. Node 1 therefore starts handshakes with an earlier build, with this build without TLS,
         // and with this build with TLS.
         let Tls { ca, cert, key, .. } = authority.node(node.into());
@@ -52,7 +53,7 @@ fn first_release_cluster_survives_rolling_upgrade_and_grows() {
             cluster.configure(node.into(), &format!("shards = 4\n{tls}"));
         }
         cluster[node.into()].start();
-        next_round(&connect(), 2 * node);
+        verify_and_overwrite(&connect(), 2 * node);
         // Additions must fail until all nodes are upgraded, because an earlier build would treat one as a misrouted
         // command and skip it.
         let added =
@@ -60,12 +61,12 @@ fn first_release_cluster_survives_rolling_upgrade_and_grows() {
         assert_eq!(added.ok(), (node == 3).then_some(1));
     }
     let newcomer = join_at(dir.path(), "4", &addresses[0]);
-    await_rest(&newcomer.client(), 4);
-    said(&addresses[1], "drain 1");
+    await_settled(&newcomer.client(), 4);
+    stdout_of_line(&addresses[1], "drain 1");
     assert_eq!(newcomer.status().shards.len(), 4);
-    next_round(&newcomer.client().with_consistency(Consistency::LinearizableLocal), 7);
-    assert!(said(&addresses[1], "balance").contains("only manually"));
-    said(&addresses[1], "split 0 P");
+    verify_and_overwrite(&newcomer.client().with_consistency(Consistency::LinearizableLocal), 7);
+    assert!(stdout_of_line(&addresses[1], "balance").contains("only manually"));
+    stdout_of_line(&addresses[1], "split 0 P");
     let scan = before().args(["scan", "--endpoints", &addresses[1]]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&scan.stdout).lines().count(), 17, "{scan:?}");
     let read = before().args(["get", "@", "--endpoints", newcomer.address().unwrap()]).output().unwrap();
@@ -82,8 +83,8 @@ fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
     let client = cluster.client();
     // Send both releases' commands through every node, whichever build leads the meta shard.
     let administer = |round: u8| {
-        await_rest(&client, 3);
-        next_round(&client.exactly_once(), round);
+        await_settled(&client, 3);
+        verify_and_overwrite(&client.exactly_once(), round);
         for endpoint in &addresses {
             for (mut command, seconds) in [(floe(), 100), (last(), 200)] {
                 let line = format!("balance --dead-after {seconds} --endpoints {endpoint}");
@@ -111,10 +112,10 @@ fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
         cluster[node.into()].start();
         administer(node);
     }
-    said(&addresses[2], "split P");
-    next_round(&client, 4);
+    stdout_of_line(&addresses[2], "split P");
+    verify_and_overwrite(&client, 4);
     assert!(across(&client).unwrap_err().to_string().contains("`floe enable transactions`"));
-    said(&addresses[0], "enable transactions");
+    stdout_of_line(&addresses[0], "enable transactions");
     across(&client).unwrap().committed().unwrap();
     let read = last().args(["get", "z", "--endpoints", &addresses[1]]).output().unwrap();
     assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the second release: {read:?}");

@@ -1,6 +1,6 @@
 //! Checks that `floe check` and the scrub detect replicas whose rows have diverged.
 
-use crate::fixture::{eventually, floe, holds, said, start_cluster};
+use crate::fixture::{eventually, floe, holds, start_cluster, stdout_of_line};
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine, View};
 use floe::testing::Cluster;
 use floe::{Bytes, CheckOptions, Consistency, FindingKind, KeyRange, Mark, Query};
@@ -77,7 +77,7 @@ fn await_repair(cluster: &Cluster, node: u64) {
 fn check_reports_diverged_leader_and_repairs_it_on_request() {
     let cluster = diverging_cluster();
     assert!(
-        said(cluster.address(1), "check")
+        stdout_of_line(cluster.address(1), "check")
             .starts_with("3 of 3 shards, 26 rows, 4 MiB read: all replicas agree")
     );
     let node = eventually(|| cluster.engine(1).leaders()[&floe::ShardId(2)].ok_or("no leader")).0;

@@ -1,7 +1,7 @@
 //! Tests corruption of the small metadata files next to the boot record. A node can either do without their contents
 //! or learn them again.
 
-use crate::fixture::{GUARD, address, await_rest, await_that, join, small, temp_dir};
+use crate::fixture::{GUARD, address, await_settled, await_that, join, small, temp_dir};
 use std::fs;
 use std::path::Path;
 
@@ -19,11 +19,11 @@ fn node_serves_despite_corrupt_or_missing_metadata_files() {
     let dir = temp.path();
     let first = bootstrap(temp.path());
     let lost = join(dir, "2", &first);
-    await_rest(&first.client(), 2);
+    await_settled(&first.client(), 2);
     drop(lost);
     Connector::default().recover(&[first.address().unwrap()], &RecoveryOptions::lost([2]), |_| {}).unwrap();
     let [peer, _other] = ["3", "4"].map(|name| join(dir, name, &first));
-    await_rest(&first.client(), 3);
+    await_settled(&first.client(), 3);
     drop(first);
     let names = ["peers.floe", "cluster.floe", "recovery.floe", "lost.floe", "machine.floe"];
     let intact = names.map(|name| fs::read(dir.join("1").join(name)).unwrap_or_default());
@@ -59,7 +59,7 @@ fn node_with_corrupt_or_copied_join_file_gets_its_own_id() {
     Engine::open(Config { timeout: std::time::Duration::from_millis(1), ..unreachable_seed }).unwrap_err();
     let request = fs::read(dir.join("2/join.floe")).unwrap();
     let mut nodes = vec![join(dir, "2", &first)];
-    await_rest(&first.client(), 2);
+    await_settled(&first.client(), 2);
     for (name, bytes) in [("3", &request[1..]), ("4", &request[..])] {
         fs::create_dir(dir.join(name)).unwrap();
         fs::write(dir.join(name).join("join.floe"), bytes).unwrap();

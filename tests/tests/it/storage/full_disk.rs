@@ -1,7 +1,7 @@
 //! Tests disks that are full or read-only, using small file systems that are filled deliberately.
 
 use crate::fixture::{
-    GUARD, Process, await_rest, client_at, drivers, eventually, floe, holds, http, on_driver, temp_dir,
+    GUARD, Process, await_settled, client_at, drivers, eventually, floe, holds, http, on_driver, temp_dir,
     wal_snapshots,
 };
 use crate::node::engine::small;
@@ -227,7 +227,7 @@ fn status_health_and_metrics_report_full_disk_until_space_is_freed() {
         .arg("--config")
         .arg(&file)
         .args(["--metrics", &metrics_address]);
-    let _node = Process::serving(&mut command);
+    let _node = Process::start_node(&mut command);
     let client = client_at(&address);
     let until = Instant::now() + GUARD;
     // On such a small disk, the WAL may need two attempts to find space for its first segments.
@@ -277,7 +277,7 @@ fn overwrite_without_room(driver: &str) {
     let client = engine.client().with_timeout(GUARD);
     client.put_blocking("first", "value").unwrap();
     // Wait until background writes have ended: the meta shard is bootstrapped, and the WAL is sealed.
-    await_rest(&client, 1);
+    await_settled(&client, 1);
     thread::sleep(Duration::from_millis(200));
     for segment in fs::read_dir(Path::new(mount.path()).join("data/wal/00000001")).unwrap() {
         let segment = segment.unwrap().path();

@@ -1,6 +1,6 @@
 //! Checks that writes and backups continue if the disk of one of three nodes is full.
 
-use crate::fixture::{address, await_cluster, join, next_round, says, small, temp_dir};
+use crate::fixture::{address, await_cluster, join, small, stdout_of, temp_dir, verify_and_overwrite};
 use crate::storage::full_disk::Mount;
 use floe::{Config, Engine};
 use std::fs::File;
@@ -25,6 +25,6 @@ fn node_with_full_disk_transfers_all_leaderships() {
             && status.meta_leader != 1
             && full.metrics().cores_unfit == 1
     });
-    next_round(&client, 0);
-    says(others[0].address().unwrap(), &["backup", dir.path().join("saved").to_str().unwrap()]);
+    verify_and_overwrite(&client, 0);
+    stdout_of(others[0].address().unwrap(), &["backup", dir.path().join("saved").to_str().unwrap()]);
 }

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::fixture::{await_that, eventually, fails, holds, said, side_by_side, start_cluster, temp_dir};
+use crate::fixture::{
+    await_that, eventually, holds, side_by_side, start_cluster, stderr_of_failure, stdout_of_line, temp_dir,
+};
 use floe::{Client, Engine, ScanOptions, WriteBatch};
 
 fn metric(engine: &Engine, name: &str) -> u64 {
@@ -64,15 +66,16 @@ fn compact_shrinks_replicas_of_range_and_reports_down_node() {
         });
     };
     await_megabytes(4..7);
-    assert_eq!(said(&address, "compact --prefix a"), "replicas compacted: 3\n");
+    assert_eq!(stdout_of_line(&address, "compact --prefix a"), "replicas compacted: 3\n");
     await_megabytes(3..5);
     assert_eq!(cluster.client(2).admin().compact_blocking(.., |_| {}).unwrap().replicas, 6);
     await_megabytes(2..3);
     assert!(
-        fails(&address, &["compact", "--start", "b", "--end", "a"]).contains("--end must be greater than")
+        stderr_of_failure(&address, &["compact", "--start", "b", "--end", "a"])
+            .contains("--end must be greater than")
     );
     cluster.stop(3);
-    assert!(fails(&address, &["compact"]).contains("node 3: "));
+    assert!(stderr_of_failure(&address, &["compact"]).contains("node 3: "));
 }
 
 #[test]

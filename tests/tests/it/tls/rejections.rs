@@ -2,7 +2,7 @@
 //! clients are still served.
 
 use super::{Ca, connect};
-use crate::fixture::{GUARD, address, eventually, holds, next_round, small, temp_dir};
+use crate::fixture::{GUARD, address, eventually, holds, small, temp_dir, verify_and_overwrite};
 use floe::cli::authority::DAY_S;
 use floe::tls::Holder;
 use floe::transport::{HELLO_LEN, Hello, HelloIdentity, HelloReply, REPLY_LEN, RefusalCode};
@@ -70,7 +70,7 @@ impl Target {
     fn new(nodes: u64) -> Self {
         let ca = Ca::new();
         let target = Self { engines: ca.cluster(nodes), app: ca.client("app", None), ca };
-        next_round(&target.engines[nodes as usize - 1].client().exactly_once(), 0);
+        verify_and_overwrite(&target.engines[nodes as usize - 1].client().exactly_once(), 0);
         target
     }
 
@@ -106,7 +106,7 @@ impl Target {
     }
 
     fn assert_still_serves(self) {
-        next_round(&connect(self.engines.last().unwrap(), &self.app).exactly_once(), 1);
+        verify_and_overwrite(&connect(self.engines.last().unwrap(), &self.app).exactly_once(), 1);
     }
 }
 
@@ -244,7 +244,7 @@ fn tls_connection_to_plain_port_fails_without_fallback() {
         .expect_err("the connection fell back to plain text")
         .to_string();
     assert!(message.contains("the other end doesn't speak TLS"), "{message}");
-    next_round(&Client::connect(&at).unwrap().with_timeout(GUARD), 0);
+    verify_and_overwrite(&Client::connect(&at).unwrap().with_timeout(GUARD), 0);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::rejections::dial;
 use super::{Ca, connect};
 use crate::fixture::{
-    GUARD, MinimalMachine, NamedCounters, address, await_rest, drain, eventually, holds, small,
+    GUARD, MinimalMachine, NamedCounters, address, await_settled, drain, eventually, holds, small,
 };
 use floe::machine::Machines;
 use floe::remote::Connector;
@@ -255,7 +255,7 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
         let config = Config::joining(ca.dir().join(node.to_string()), address(), &[first.address().unwrap()]);
         Engine::open_tuned(small(config).tls(files[node - 1].clone())).unwrap()
     });
-    let mut policy = await_rest(&first.client(), 3).policy;
+    let mut policy = await_settled(&first.client(), 3).policy;
     policy.replication = 1;
     first.client().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);

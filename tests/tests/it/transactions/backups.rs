@@ -1,7 +1,7 @@
 //! Tests backups and restores, through both the library and the command.
 
 use super::{all_rows, cluster, number};
-use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, side_by_side, start_cluster, stdout_of_line, temp_dir};
 use floe::backup::{self, BackupError, Options, Progress};
 use floe::{Client, NodeId, RangePin, WriteBatch};
 use std::fs;
@@ -129,7 +129,7 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
         source.client(1).put_blocking(key, &key[2..]).unwrap();
     }
     let run = |cluster: &floe::testing::Cluster, line: &str| {
-        said(cluster.address(1), &format!("{line} {}", dir.display()))
+        stdout_of_line(cluster.address(1), &format!("{line} {}", dir.display()))
     };
     let rejection = |line: &str| {
         let output =
@@ -167,7 +167,7 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
         assert_eq!(all_rows(&cluster.client(1)), all_rows(&source.client(1)));
     }
     assert!(
-        said(source.address(1), &format!("backup --prefix h {}/h", home.path().display()))
+        stdout_of_line(source.address(1), &format!("backup --prefix h {}/h", home.path().display()))
             .contains("2 rows of 1 shard ")
     );
 }

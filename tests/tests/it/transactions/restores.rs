@@ -2,7 +2,7 @@
 
 use super::backups::interrupt_at;
 use super::{all_rows, cluster};
-use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, side_by_side, start_cluster, stdout_of_line, temp_dir};
 use floe::backup::{self, Options, Progress};
 use floe::testing::Cluster;
 use floe::{Bytes, Client, RangePin, WriteBatch};
@@ -84,13 +84,13 @@ fn restore_keeps_target_pins_and_settings_and_reports_differences() {
     let source = cluster(1, "lsm");
     let target = start_cluster(1, |node| node.boundaries(["f", "h"]));
     for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
-        said(source.address(1), line);
+        stdout_of_line(source.address(1), line);
     }
     target.client(1).pin(RangePin::range("f", "h").no_split()).wait().unwrap();
     let dir = backup_of(&source.client(1));
     let (status, text) = outcome(&target, &format!("restore --prefix user/1 {}", dir.path().display()));
     assert!(status == 0 && text.contains("--split-size 0") && text.contains("the pin \"user/\""), "{text}");
-    said(target.address(1), &format!("restore --resume {}", dir.path().display()));
+    stdout_of_line(target.address(1), &format!("restore --resume {}", dir.path().display()));
     assert!(!boundaries(&target).contains(&"g".into()));
 }
 
@@ -109,8 +109,8 @@ fn long_boundaries_are_restored() {
 fn only_automatic_boundaries_merge_automatically_after_restore() {
     let source = start_cluster(1, |node| node.boundaries(["b"]).set("store.kind", "memory"));
     let mut random = Random::new(1);
-    said(source.address(1), "split c");
-    said(source.address(1), "balance --split-size 1");
+    stdout_of_line(source.address(1), "split c");
+    stdout_of_line(source.address(1), "balance --split-size 1");
     for at in 0..200 {
         _ = source.client(1).put_blocking(format!("d{at}"), noise(&mut random, 1000)).unwrap()
     }
@@ -118,7 +118,7 @@ fn only_automatic_boundaries_merge_automatically_after_restore() {
     let mut target = restored(backup_of(&source.client(1)));
     eventually(|| holds(boundaries(&target), |all| all.len() > 2));
     target.restart(1).unwrap();
-    said(target.address(1), "balance --merge-after 1");
+    stdout_of_line(target.address(1), "balance --merge-after 1");
     eventually(|| holds(boundaries(&target), |all| *all == ["b", "c"]));
     let Progress { rows, files, .. } = backup::verify(backup_of(&target.client(1)), |_| {}).unwrap();
     assert_eq!((rows, files), (200, 3));
@@ -129,8 +129,8 @@ fn prefix_without_rows_fails_restore_and_warns_in_backup() {
     let source = cluster(1, "lsm");
     let dir = temp_dir();
     let dir = dir.path().display();
-    said(source.address(1), "put users/1 ann");
-    said(source.address(1), &format!("backup {dir}/all"));
+    stdout_of_line(source.address(1), "put users/1 ann");
+    stdout_of_line(source.address(1), &format!("backup {dir}/all"));
     let (status, text) = outcome(&source, &format!("restore --prefix user/ {dir}/all"));
     assert!(status == 1 && text.contains("has no row"), "{status}: {text}");
     let (status, text) = outcome(&source, &format!("backup --prefix user/ {dir}/none"));
@@ -170,10 +170,10 @@ fn delete_command_validates_range_and_clears_it_for_restore() {
         ("--hex --end 62", "u"),
         ("--all", ""),
     ] {
-        said(cluster.address(1), &format!("delete {keys}"));
+        stdout_of_line(cluster.address(1), &format!("delete {keys}"));
         assert_eq!(Vec::from_iter(all_rows(&client).into_iter().flat_map(|row| row.0)), left.as_bytes());
     }
-    said(cluster.address(1), &restore);
+    stdout_of_line(cluster.address(1), &restore);
     assert_eq!(all_rows(&client), rows);
 }
 

@@ -3,7 +3,7 @@
 use super::backups::{checkpoints_in, interrupt_at};
 use super::restores::{noise, outcome, restored};
 use super::{all_rows, cluster};
-use crate::fixture::{GUARD, eventually, holds, said, side_by_side, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, holds, side_by_side, start_cluster, stdout_of_line, temp_dir};
 use floe::backup::{self, Options};
 use floe::testing::Cluster;
 use floe::{KeyRange, NodeId, NodeState};
@@ -45,7 +45,9 @@ fn resumed_backup_says_so_and_all_commands_print_same_timestamp() {
     let source = cluster(1, "lsm");
     let target = cluster(1, "lsm");
     let dir = interrupted_backup(&source);
-    let run = |cluster: &Cluster, line| said(cluster.address(1), &format!("{line} {}", dir.path().display()));
+    let run = |cluster: &Cluster, line| {
+        stdout_of_line(cluster.address(1), &format!("{line} {}", dir.path().display()))
+    };
     let moment =
         |text: &str| text.split_once("the state of ").expect(text).1.split_once(" UTC").unwrap().0.to_owned();
     let text = run(&source, "backup");

@@ -70,7 +70,7 @@ fn run(seed: u64) {
     for index in FLUSHES + 1..FLUSHES + 13 {
         let when = format!("seed {seed}, command {index}");
         if index > FLUSHES + 2 * (seed % 3) {
-            flushed.stores.upgrade_when(|| Formats::V0_6);
+            flushed.stores.upgrade_when(|| Formats::PrefixMarkers);
         }
         let table_bytes = [16 << 10, 100 << 10, 64 << 20][random.index(3)];
         let settings =

@@ -1,6 +1,8 @@
 //! Checks that TTLs and pins never change by accident or silently.
 
-use crate::fixture::{await_rest, await_that, eventually, holds, run_line, said, start_cluster, temp_dir};
+use crate::fixture::{
+    await_settled, await_that, eventually, holds, run_line, start_cluster, stdout_of_line, temp_dir,
+};
 use floe::testing::Cluster;
 use floe::{KeyRange, RangePin};
 use std::time::{Duration, Instant};
@@ -15,7 +17,7 @@ fn messages(cluster: &Cluster, line: &str, status: i32) -> String {
 
 fn one_node() -> Cluster {
     let cluster = start_cluster(1, |builder| builder.set("labels", "zone=a,disk=ssd"));
-    await_rest(&cluster.client(1), 1);
+    await_settled(&cluster.client(1), 1);
     cluster
 }
 
@@ -41,7 +43,7 @@ fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
     assert!(messages(&cluster, "pin  --no-split --replication 1", 0).contains("contains every key"));
     assert_eq!(messages(&cluster, "pin --all --no-split --replication 1", 0), "");
     assert_eq!(pins(&cluster), [RangePin::range("", "").no_split().replication(1)]);
-    assert_eq!(said(cluster.address(1), "pin --all --remove"), "no range is pinned\n");
+    assert_eq!(stdout_of_line(cluster.address(1), "pin --all --remove"), "no range is pinned\n");
 }
 
 #[test]
@@ -57,7 +59,7 @@ fn a_ttl_without_a_start_or_an_end_can_be_set_and_removed() {
         assert_eq!(warned, set.ends_with("--end="), "{set}");
         let rules = cluster.client(1).admin().ttls_blocking().unwrap();
         assert_eq!(rules[0].range, KeyRange { start: start.into(), end: end.into() });
-        assert_eq!(said(cluster.address(1), remove), "no rows expire\n");
+        assert_eq!(stdout_of_line(cluster.address(1), remove), "no rows expire\n");
     }
 }
 
@@ -82,10 +84,10 @@ fn a_restore_never_shortens_a_ttl_and_reports_each_difference() {
     let dir = temp_dir();
     let backup = dir.path().join("backup").display().to_string();
     for line in ["ttl s/ 1h", "put s/a/1 x", "put t/1 x", &format!("backup {backup}")] {
-        said(cluster.address(1), line);
+        stdout_of_line(cluster.address(1), line);
     }
     let restore = |options: &str| {
-        said(cluster.address(1), "delete --all");
+        stdout_of_line(cluster.address(1), "delete --all");
         messages(&cluster, &format!("restore {backup}{options}"), 0)
     };
     let rule = |ttl: &str| format!("\"s/\"..\"s0\" after {ttl}");
@@ -100,12 +102,12 @@ fn a_restore_never_shortens_a_ttl_and_reports_each_difference() {
         ("ttl s/ --remove", " --without-ttls", "", None),
         ("ttl", "", "is now in force", Some("1h")),
     ] {
-        said(cluster.address(1), change);
+        stdout_of_line(cluster.address(1), change);
         let warnings = restore(options);
         assert!(warnings.contains(warning), "{change},{options}: {warnings}");
         assert_eq!(ttls(&cluster), Vec::from_iter(in_force.map(rule)), "{change},{options}");
     }
-    said(cluster.address(1), "ttl t/ 1h --accept-loss");
+    stdout_of_line(cluster.address(1), "ttl t/ 1h --accept-loss");
     assert!(restore("").contains("had none in the backup"));
 }
 
@@ -115,7 +117,7 @@ fn a_restore_keeps_a_pin_that_has_changed_since_the_backup() {
     let dir = temp_dir();
     let backup = dir.path().join("backup").display().to_string();
     for line in ["pin eu/ --replication 1", &format!("backup {backup}"), "pin eu/ --label zone=a"] {
-        said(cluster.address(1), line);
+        stdout_of_line(cluster.address(1), line);
     }
     assert!(messages(&cluster, &format!("restore {backup}"), 0).contains("keeps its pin"));
     assert_eq!(pins(&cluster), [RangePin::prefix("eu/").label("zone=a")]);
@@ -142,9 +144,12 @@ fn a_label_that_no_node_has_is_reported() {
     assert!(messages(&cluster, "pin --all --leader zone=A", 0).contains("no node has zone=A"));
     let reports = || {
         let status = String::from_utf8(run_line(address, "status").stdout).unwrap();
-        [status.contains("no node has"), said(address, "explain 1").contains("No voter has the label")]
+        [
+            status.contains("no node has"),
+            stdout_of_line(address, "explain 1").contains("No voter has the label"),
+        ]
     };
     eventually(|| holds(reports(), |reports| *reports == [true; 2]));
-    said(address, "pin --all --leader zone=a");
+    stdout_of_line(address, "pin --all --leader zone=a");
     eventually(|| holds(reports(), |reports| *reports == [false; 2]));
 }

@@ -3,8 +3,8 @@
 use super::grow_cluster;
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    GUARD, Processes, await_cluster, await_rest, await_that, client_at, eventually, floe, holds,
-    released_floe, said, temp_dir, wal_snapshots,
+    GUARD, Processes, await_cluster, await_settled, await_that, client_at, eventually, floe, holds,
+    released_floe, stdout_of_line, temp_dir, wal_snapshots,
 };
 use floe::{Client, ClusterVersion, Mutation, NodeState, WriteBatch};
 use floe_core::placement::Registry;
@@ -81,7 +81,7 @@ fn value(row: i64) -> String {
 fn check_watches_and_expiry(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
     if version < ClusterVersion::V0_4 {
         for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
-            let said = cluster.fails(command);
+            let said = cluster.stderr_of_failure(command);
             assert!(said.contains("`floe upgrade finish`"), "{said}");
         }
         return;
@@ -123,7 +123,7 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
     let mut cluster = grow_cluster(dir.path(), previous_release, "--set boundaries=b,m", options);
     let addresses = cluster.addresses();
     let client = cluster.client().exactly_once();
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     check_watches_and_expiry(&cluster, version, &mut mirror);
     let (running, stop) = channel();
     let writer = client.clone();
@@ -133,7 +133,7 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
             cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
             cluster[node].await_exit();
             cluster[node].start_with(release());
-            assert!(await_rest(&client, 3).version <= version);
+            assert!(await_settled(&client, 3).version <= version);
             if node == 2 {
                 check_upgrade_cannot_finish(&client, version);
                 check_mutations(&cluster, version);
@@ -147,7 +147,7 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
         client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
         client.admin().merge_blocking("z000050").unwrap();
         let backup = dir.path().join(format!("backup{round}"));
-        said(&addresses[0], &format!("backup {}", backup.display()));
+        stdout_of_line(&addresses[0], &format!("backup {}", backup.display()));
         assert!(previous_release().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
     }
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
@@ -157,7 +157,7 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
     says(&format!("cluster version: {version}\n"));
     says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
     check_watches_and_expiry(&cluster, version, &mut mirror);
-    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
+    assert_eq!(stdout_of_line(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
     for node in 1..=3 {
         await_stored_version(&cluster[node].data);
     }
@@ -191,7 +191,7 @@ fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
         Ok(()) => assert!(version >= ClusterVersion::V0_4),
         Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
     }
-    assert!(await_rest(client, 3).version <= version);
+    assert!(await_settled(client, 3).version <= version);
 }
 
 /// An older replica would stop at a log entry that it does not know, or apply it differently. So mutations are rejected
@@ -252,7 +252,7 @@ fn move_tables_both_ways(previous_release: fn() -> Command) {
         let sent = tables_in(&cluster[from].data);
         cluster.add(&format!("--join {address} {options}")).start_with(release());
         let client = client_at(&cluster[from + 1].address);
-        said(&address, &format!("drain {from}"));
+        stdout_of_line(&address, &format!("drain {from}"));
         await_cluster(&client, |status| status.nodes[from - 1].state == NodeState::Gone);
         cluster[from].kill();
         assert!(

@@ -2,7 +2,7 @@
 //! computes a mutation from its own rows, so one that missed or repeated an entry would keep a wrong count forever.
 
 use super::{INCREMENT, counter};
-use crate::fixture::{GUARD, Processes, await_rest, await_that, client_at, said, temp_dir};
+use crate::fixture::{GUARD, Processes, await_settled, await_that, client_at, stdout_of_line, temp_dir};
 use crate::transactions::restores::{backup_of, restored};
 use floe::{Bytes, CheckOptions, Client, WriteBatch};
 use std::path::Path;
@@ -20,7 +20,7 @@ fn start(dir: &Path, replication: usize) -> (Processes, Client) {
         nodes.add_joining("").start();
     }
     let client = client_at(&nodes[1].address).with_timeout(GUARD).exactly_once();
-    await_rest(&client, 3);
+    await_settled(&client, 3);
     for key in KEYS {
         client.put_blocking(key, counter(0).unwrap()).unwrap();
     }
@@ -73,12 +73,12 @@ fn mutations_apply_once_while_sole_replica_moves() {
     let dir = temp_dir();
     let (nodes, client) = start(dir.path(), 1);
     let endpoint = &nodes[1].address;
-    said(endpoint, "balance --mode off");
+    stdout_of_line(endpoint, "balance --mode off");
     let writes = under_load(&client, |await_writes| {
         for _ in 0..3 {
             await_writes();
             let from = client.explain(client.shard_of("a")).wait().unwrap().voters[0];
-            said(endpoint, &format!("move 1 --from {from} --to {}", from % 3 + 1));
+            stdout_of_line(endpoint, &format!("move 1 --from {from} --to {}", from % 3 + 1));
         }
         await_writes();
     });
@@ -116,14 +116,14 @@ fn mutations_apply_once_after_recovery_from_lone_survivor() {
     let before = under_load(&client, |await_writes| _ = await_writes());
     nodes.kill(&[1, 2]);
     nodes[1].start();
-    said(&nodes[1].address, "recover --lost 2,3 --accept-loss");
+    stdout_of_line(&nodes[1].address, "recover --lost 2,3 --accept-loss");
 
     let after = under_load(&client, |await_writes| {
         for _ in 0..2 {
             await_writes();
             nodes.add_joining("").start();
         }
-        await_rest(&client, 3);
+        await_settled(&client, 3);
         await_writes();
         // Only the replicas that were built from snapshots remain.
         nodes.kill(&[1]);

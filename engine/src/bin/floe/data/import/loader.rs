@@ -107,7 +107,7 @@ impl Loader {
         while self.await_oldest_record()? {}
         debug_assert_eq!(self.lanes.bytes(), 0, "rows are unacknowledged, but no record is pending");
         read?;
-        self.checkpoint.end = records.place();
+        self.checkpoint.end = records.position();
         Ok(())
     }
 

@@ -24,7 +24,7 @@ pub fn skip_to_checkpoint<R: BufRead>(
 ) -> Result<Result<(), &'static str>, String> {
     let mut last_key = Vec::new();
     let changed = Ok(Err("the file has changed"));
-    while records.place().offset < checkpoint.end.offset {
+    while records.position().offset < checkpoint.end.offset {
         let Ok(Some(record)) = records.next() else { return changed };
         match parser.row(&record) {
             None => {}
@@ -36,7 +36,7 @@ pub fn skip_to_checkpoint<R: BufRead>(
         }
     }
 
-    if records.place() != checkpoint.end {
+    if records.position() != checkpoint.end {
         return changed;
     }
 
