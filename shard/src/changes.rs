@@ -9,10 +9,13 @@
 //!
 //! | state | location | module |
 //! |---|---|---|
-//! | whether the shard is recording | replicated, and saved with the rows | `replica` |
-//! | its recent writes | each replica's memory | `buffer`, `records`, `net_effect` |
+//! | whether the shard is recording | replicated, and saved with the rows | `replica/changes.rs` |
+//! | its recent writes | each replica's memory | `buffer` |
 //! | long polls that wait for a write | the leader's memory | `parked` |
-//! | the memory budget and the timers | the core | `recorders` |
+//! | the memory budget and the timers | the core | `crate::recorders` |
+//!
+//! `command/changes.rs` encodes the changes, and `leader_request/changes.rs` defines the requests. This module
+//! re-exports their types for the engine.
 //!
 //! Invariants:
 //!
@@ -20,23 +23,15 @@
 //! - Writes never wait for a consumer.
 
 mod buffer;
-mod net_effect;
 mod parked;
-mod recorders;
-mod records;
-mod replica;
-mod request;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use buffer::ChangeBuffer;
-pub(crate) use net_effect::separate_range_deletes;
-pub use parked::PARKED_NS_MAX;
-pub(crate) use parked::ParkedPolls;
-pub(crate) use recorders::Recorders;
-pub use recorders::WatchLimits;
-pub use records::{ChangeRecord, ChangeRecords, RecordedChange};
-pub(crate) use replica::record_write;
-pub use request::{
+pub use crate::command::changes::{ChangeRecord, ChangeRecords, RecordedChange};
+pub use crate::leader_request::{
     ChangesFound, ChangesReply, ChangesRequest, PIECES_MAX, PollPiece, SHORT_REPLY_BYTES, WaitPolicy,
 };
+pub use buffer::WatchLimits;
+pub(crate) use buffer::{CHUNK_BYTES, ChangeBuffer};
+pub use parked::PARKED_NS_MAX;
+pub(crate) use parked::ParkedPolls;

@@ -7,8 +7,6 @@
 //! kind 0 u8 | the check's id u128, little-endian
 //! ```
 
-use crate::descriptor::ReplicaRole;
-use crate::group::Replica;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::StateView;
 use bytes::Bytes;
@@ -38,26 +36,11 @@ pub(crate) fn encode(check: u128) -> Bytes {
     [&[KIND][..], &check.to_le_bytes()].concat().into()
 }
 
-impl CheckedState {
-    /// The state of a replica that has just applied `entry`, or `None` if the entry is not a check.
-    pub(crate) fn at(entry: &Entry, replica: &Replica) -> Option<Self> {
-        if entry.kind != EntryKind::Admin || entry.version != CHECK_VERSION {
-            return None;
-        }
-        let id = entry.data.strip_prefix(&[KIND])?;
-        let check = u128::from_le_bytes(id.try_into().ok()?);
-        let is_built_in = replica.machine.internals().supports_transactions();
-        let hash = if is_built_in { replica.machine.state_hash() } else { 0 };
-        let view = replica.view();
-        let rows = if view.is_some() && replica.machine.has_rows() { view } else { None };
-        let voters = replica.descriptor.replicas.iter().filter(|place| place.role != ReplicaRole::Learner);
-        Some(Self {
-            check,
-            shard: replica.shard,
-            index: entry.mark.index,
-            voters: voters.map(|place| place.node).collect(),
-            hash,
-            rows,
-        })
+/// The id of the check, or `None` if the entry is not a check.
+pub(crate) fn check_id(entry: &Entry) -> Option<u128> {
+    if entry.kind != EntryKind::Admin || entry.version != CHECK_VERSION {
+        return None;
     }
+    let id = entry.data.strip_prefix(&[KIND])?;
+    Some(u128::from_le_bytes(id.try_into().ok()?))
 }

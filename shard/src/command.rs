@@ -14,14 +14,16 @@
 //! can be keys and values.
 //!
 //! Version 2 adds a longer header for exactly-once writes (`head`), and additions to counters (`batch`). Versions 3
-//! to 5 carry the steps of a commit across shards (`transaction/step.rs`). A batch with mutations is encoded as such a
-//! step too (`transaction/mutating_batch.rs`).
+//! to 5 carry the steps of a commit across shards (`command/transaction/step.rs`). A batch with mutations is encoded as
+//! such a step too (`command/transaction/mutating_batch.rs`).
 
 mod archive;
 mod batch;
+pub(crate) mod changes;
 mod data;
 mod head;
 mod plain;
+pub(crate) mod transaction;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
 #[doc(hidden)]
@@ -32,14 +34,14 @@ pub use head::{CommandHead, Stamp};
 #[doc(hidden)]
 pub use plain::{append_delete, append_put, as_plain};
 
-use crate::transaction::{
-    Change, Check, MUTATED_BYTES_MAX, Mutation, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,
-    encode_mutating_batch, mutating_batch_overhead,
-};
 use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
 use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
+use transaction::{
+    Change, Check, MUTATED_BYTES_MAX, Mutation, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,
+    encode_mutating_batch, mutating_batch_overhead,
+};
 
 /// The version of `Command` entries that use no newer feature. See [`CommandHead::version_of`].
 pub const COMMAND_VERSION: u8 = 1;

@@ -227,3 +227,27 @@ impl Descriptor {
         (next.membership() == *membership).then_some(next)
     }
 }
+
+impl Descriptor {
+    /// The descriptor of this shard after it has absorbed its frozen right neighbour.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn merged_with(&self, right: &Self) -> Self {
+        let mut merged = self.clone();
+        merged.range.end = right.range.end.clone();
+        merged.epoch.range = self.epoch.range.max(right.epoch.range) + 1;
+        merged
+    }
+
+    /// Whether this descriptor proves that the other shard no longer exists. It must be one that some replica has
+    /// applied.
+    #[doc(hidden)]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        // A shard keeps its first key for life, so a newer owner of that key has replaced it. The meta shard has a
+        // key space of its own.
+        self.shard != other.shard
+            && self.shard.min(other.shard) != ShardId::META
+            && self.epoch.range > other.epoch.range
+            && self.range.contains(&other.range.start)
+    }
+}

@@ -13,13 +13,13 @@
 //! | `elections` | Orders and throttles campaigns when thousands of replicas want to elect at once. |
 //! | `heartbeat` | The core's periodic work, and the heartbeats of individual groups. |
 //! | `pauses` | Warns peers before the core applies a large entry. |
-//! | `peers` | Which cores are reachable, and when each was last heard. |
-//! | `health` | The core's health, which it announces to its peers. |
 //! | `transfers` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
-//! | `compat::local_balancer` | Balances leaders where no placement driver does. |
+//! | `local_balancer` | Balances leaders where no placement driver does. |
 //! | `stall` | Gives up leadership when the WAL's disk stalls, provided that other nodes can still commit. |
 //! | `apply_stall` | Keeps a replica that cannot apply committed entries from leading. |
-//! | `compat::older` | Groups with a member on a node that does not take part in support. |
+//! | `older` | Groups with a member on a node that does not take part in support. |
+//!
+//! `crate::peer_cores` records which cores are reachable, when each was last heard, and how healthy it is.
 //!
 //! The safety of leases depends on the rules of `support` and `passes`. The other modules affect only liveness.
 //!
@@ -28,32 +28,31 @@
 
 mod apply_stall;
 mod elections;
-mod health;
 mod heartbeat;
 mod lists;
+mod local_balancer;
+mod older;
 mod passes;
 mod pauses;
-mod peers;
 mod planted;
 mod stall;
 pub mod support;
 mod transfers;
 
-pub use health::CoreHealth;
+pub(crate) use elections::yield_to_first_voter;
 pub(crate) use heartbeat::send_raft_message;
-pub(crate) use peers::Peers;
 pub(crate) use stall::probe_wal;
 pub(crate) use transfers::{LeaderTransfers, Successor, successors};
 
-use crate::compat::local_balancer::LocalLeaderBalancer;
-use crate::compat::older::OlderNodes;
 use crate::ids::{CoreAddr, NodeId};
+use crate::peer_cores::{CoreHealth, HealthSampler, Peers};
 use crate::table::ReplicaTable;
 use apply_stall::ApplyStalls;
-use elections::Elections;
+use elections::{Elections, may_use_head_start};
 use floe_raft::{Entries, Nanos, ReplicaId};
-use health::HealthSampler;
 use lists::LeaderLists;
+use local_balancer::LocalLeaderBalancer;
+use older::OlderNodes;
 use pauses::Pauses;
 use stall::WalStall;
 use support::{Boot, Supports};
@@ -196,7 +195,7 @@ impl Leadership {
 
     /// Queues the replica's campaign if it has a head start to use (see `elections.rs`).
     pub(crate) fn maybe_use_head_start(&mut self, slot: usize, table: &ReplicaTable) {
-        if table[slot].may_use_head_start() {
+        if may_use_head_start(&table[slot]) {
             self.elections.on_due(slot);
         }
     }

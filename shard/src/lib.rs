@@ -21,6 +21,38 @@
 //! | job | work that may block on the disk, and therefore runs on a background thread |
 //! | support | a promise between two cores on which leases rest, similar to store liveness in CockroachDB |
 //!
+//! # Layers
+//!
+//! The modules form four layers. A module imports only from its own layer and from those listed before it, and never
+//! in a cycle. `tests/tidy` rejects cycles, and imports through the re-exports at the crate's root.
+//!
+//! **1. Messages and commands**, which the crate shares with its callers, its peers and its log:
+//!
+//! | subject | modules |
+//! |---|---|
+//! | ids, key ranges, settings and encodings | `ids`, `descriptor`, `config`, `archive`, `cursor` |
+//! | log entries | `command`, which includes the steps of transactions; `split_entry`, `ownership`, `check` |
+//! | state machines | `machine`, `kinds`, `job` |
+//! | requests | `query`, `request`, `leader_request`, `pending_read`, `shard_move` |
+//! | output | `peer`, `output`, `sink`; `status` for reports on replicas, and `activity` for the log output |
+//!
+//! **2. Each feature's state**, which knows nothing of `Replica`. It borrows what it needs for the duration of a call,
+//! usually as a `ReplicaContext` (`replica_context`), and writes its results to the `outbox`:
+//!
+//! | subject | modules |
+//! |---|---|
+//! | what is replicated besides the rows | `system_state`, which holds the `session_table` and the `locks` |
+//! | transactions and watches | `transaction` (`Participant`), `changes` (`ChangeBuffer`, `ParkedPolls`) |
+//! | snapshots | `snapshot_state` (`SaveState`, `Outgoing`, `Incoming`), `snapshot_file` |
+//! | splits, merges and repairs | `split_state`, `merge`, `damage` |
+//! | the cores of other nodes | `peer_cores` |
+//!
+//! **3. `Replica`** (`replica`) combines that state with a Raft group and a state machine, and all of its methods are
+//! in that module. Work in progress takes memory only while it lasts. `ReplicaTable` (`table`) holds a core's replicas.
+//!
+//! **4. The per-core components**, which are listed below, and `MultiRaft` (`multi_raft`). On top of it, `compat`
+//! provides the calls and refusals in the form that earlier releases know.
+//!
 //! # Who owns what
 //!
 //! A `MultiRaft` has little state of its own. It passes each input to the components that it concerns:
@@ -35,18 +67,11 @@
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
 //! | `Placement` | `placement` | tombstones, membership changes and moves |
 //! | `Sessions` | `sessions` | memory accounting and expiry of the session tables for exactly-once writes |
-//! | `LockMonitor` | `transaction` | memory accounting of locks, and the age of prepared parts and commit records |
-//! | `Recorders` | `changes` | the budget for the change buffers that watches read, and the timers of their polls |
+//! | `LockMonitor` | `lock_monitor` | memory accounting of locks, and the age of prepared parts and commit records |
+//! | `Recorders` | `recorders` | the budget for the change buffers that watches read, and the timers of their polls |
 //!
 //! All but the first two borrow the table and the outbox for the duration of a call, and hold no reference to each
-//! other. Work in progress for a single replica is stored in that `Replica` (module `group`), and takes memory only
-//! while it lasts. It has an owner with private fields there, too: `Participant` for locks, `Outgoing` and
-//! `Incoming` for snapshot transfers, and `Merge`. Merges and recoveries are in `ownership`.
-//!
-//! `compat` converts requests, refusals and saved states to the forms that the released API and the wire
-//! protocol use. `status` defines what a core reports about its replicas, and `activity` what it reports for the
-//! log output. The remaining modules define the types that the crate shares with its callers: requests, commands,
-//! state machines, descriptors, messages, output and settings.
+//! other.
 //!
 //! # A turn
 //!
@@ -66,7 +91,7 @@
 //! 1. The caller looks up the shard in a [`ShardMap`] and encodes the command ([`encode`], [`encode_put`]) together
 //!    with the range epoch from that map.
 //! 2. On the leader, [`MultiRaft::submit`] checks the epoch, the limits and the range, so that only valid commands
-//!    reach the log, and proposes the command. `group/proposals.rs` remembers which request waits for which entry.
+//!    reach the log, and proposes the command. `replica/proposals.rs` remembers which request waits for which entry.
 //! 3. [`MultiRaft::collect`] returns the entries for the WAL and, at the same time, the appends for the followers.
 //!    A follower acknowledges once [`MultiRaft::persisted`] has told it that its copy is durable.
 //! 4. When the entry is committed and locally durable, the replica applies it. It checks the range epoch, the range
@@ -76,7 +101,7 @@
 //! # The read path
 //!
 //! A leader that holds a lease responds immediately. Otherwise all reads that arrive between two turns share one
-//! ReadIndex round (§6.4 of the Raft thesis; see `group/reads.rs`). The round's heartbeats are sent with the turn's
+//! ReadIndex round (§6.4 of the Raft thesis; see `replica/reads.rs`). The round's heartbeats are sent with the turn's
 //! [`PeerBatch`], and the reads are served once the index is confirmed and applied. For
 //! [`Consistency::LinearizableLocal`], a follower or learner asks its leader for the index, again once for all
 //! waiting reads. Any replica serves a stale read immediately if it knows that its state is fresh enough.
@@ -102,32 +127,45 @@ pub mod command;
 mod compat;
 mod config;
 mod cursor;
+mod damage;
 pub mod descriptor;
-mod group;
 pub mod ids;
 mod job;
 #[doc(hidden)]
 pub mod kinds;
 mod leader_request;
 mod leadership;
+mod lock_monitor;
+mod locks;
 mod machine;
+mod merge;
 mod multi_raft;
 mod outbox;
 pub mod output;
 #[doc(hidden)]
 pub mod ownership;
 pub mod peer;
+mod peer_cores;
+mod pending_read;
 mod placement;
-mod planted;
 mod query;
+mod recorders;
 mod repair;
+mod replica;
+mod replica_context;
 pub mod request;
 mod session_table;
 mod sessions;
+mod shard_move;
 mod sink;
 mod snapshot;
+mod snapshot_file;
+mod snapshot_state;
 mod split;
+mod split_entry;
+mod split_state;
 mod status;
+mod system_state;
 mod table;
 #[doc(hidden)]
 pub mod transaction;
@@ -136,6 +174,8 @@ pub mod transaction;
 pub use activity::{Activity, ActivityKind};
 #[doc(hidden)]
 pub use check::CheckedState;
+#[doc(inline)]
+pub use command::transaction::Mutation;
 pub use command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Batch, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError,
     CommandHead, CommandView, Condition, ConditionView, Data, Effect, EffectView, KEY_BYTES_MAX, Stamp, Sums,
@@ -144,17 +184,15 @@ pub use command::{
 };
 #[doc(hidden)]
 pub use compat::NODE_STOPPED;
-pub use compat::results::Results;
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
-pub use group::FOUNDED_AT;
 #[doc(hidden)]
 pub use ids::may_share_shards;
 pub use ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 #[doc(hidden)]
 pub use leader_request::{LeaderReply, LeaderRequest};
 #[doc(hidden)]
-pub use leadership::{CoreHealth, Liveness, support};
+pub use leadership::{Liveness, support};
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
@@ -171,22 +209,25 @@ pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,
 };
 pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-pub use placement::Move;
+#[doc(hidden)]
+pub use peer_cores::CoreHealth;
 #[doc(hidden)]
 pub use repair::{RepairEvent, RepairMessage};
+pub use replica::FOUNDED_AT;
 pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
 pub use session_table::Expiry;
+pub use shard_move::Move;
 #[doc(hidden)]
 pub use sink::Sink;
-pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
+pub use snapshot_file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 #[doc(hidden)]
 pub use split::IN_MEMORY_SPLIT_DIVISOR;
-pub use split::{Half, Split, SplitEvent, SplitLimits};
+pub use split::{Half, SplitEvent, SplitLimits};
+pub use split_entry::Split;
 #[doc(hidden)]
 pub use status::LeaseSupports;
 pub use status::{Glance, Readable, ShardStatus, Stats};
-#[doc(inline)]
-pub use transaction::Mutation;
+pub use system_state::Results;

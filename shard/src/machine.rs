@@ -21,6 +21,7 @@ mod fetched;
 mod internals;
 mod memory_store;
 mod memory_view;
+mod planted;
 mod row_tree;
 pub mod state_machine;
 mod state_view;

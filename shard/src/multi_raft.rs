@@ -8,12 +8,15 @@
 //! - `turn` steps each queued replica once. `steady` is the fast path for that, and for messages.
 //! - `replicas` creates and destroys replicas.
 //! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
+//! - `ownership_entries` applies the entries of merges and recoveries, and `recovery` carries out recovery orders.
 //! - `calls` has the methods that only delegate to one component.
 
 mod calls;
 mod ownership;
+mod ownership_entries;
 mod planted;
 mod receive;
+mod recovery;
 mod repair;
 mod replicas;
 mod steady;
@@ -24,22 +27,23 @@ mod wal_snapshots;
 
 pub use steady::RaftMessages;
 
-use crate::changes::{ChangesFound, Recorders};
 use crate::config::{BatchLimits, ShardConfig};
-use crate::group::{Fetching, OWN_WRITE, OnDurable};
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::leader_request::ChangesFound;
 use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
+use crate::lock_monitor::LockMonitor;
 use crate::machine::JobDone;
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::output::PersistToken;
 use crate::placement::Placement;
+use crate::recorders::Recorders;
 use crate::repair::Repairs;
+use crate::replica::{Fetching, OWN_WRITE, OnDurable};
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, SavedSnapshot, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
 use crate::table::ReplicaTable;
-use crate::transaction::LockMonitor;
 use floe_raft::{Nanos, ReplicaId, WriteId};
 use std::io;
 use std::sync::Arc;
@@ -322,7 +326,7 @@ impl MultiRaft {
             if !is_saved {
                 self.repairs.on_save_failed(slot, generation, &self.leadership.peers, table, outbox);
             } else if table[slot].machine.internals().write_pressure() > 0
-                && table[slot].machine.pressure() > crate::Pressure::None
+                && table[slot].machine.pressure() > crate::machine::Pressure::None
             {
                 // Writers are being throttled, so start the next flush now instead of at the worker's next periodic
                 // check.
@@ -406,7 +410,9 @@ impl MultiRaft {
                 }
             }
             Waiter::Size(id, size) => match size.get() {
-                Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),
+                Some(&(bytes, rows)) => {
+                    outbox.reply(id, crate::leader_request::LeaderReply::Size { bytes, rows })
+                }
                 None => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             },
             Waiter::Rows(id, version, page) => match Arc::unwrap_or_clone(page).into_inner() {

@@ -7,17 +7,20 @@
 //! which the outbox keeps a `Waiter` that says what to do with the result.
 
 mod callers;
+mod contention;
+mod deferring_shards;
+mod page_in_flight;
 mod read_budget;
 
+pub(crate) use page_in_flight::{PageInFlight, Requester};
 pub(crate) use read_budget::DeferredRead;
 
-use crate::LeaderReply;
 use crate::activity::{Activity, ActivityKind};
-use crate::changes::{ChangesFound, ChangesReply};
 use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
 use crate::job::JobResult;
+use crate::leader_request::{ChangesFound, ChangesReply, LeaderReply, Page, PauseView, TransactionRecovery};
 use crate::machine::{Job, JobDone, QueryResult, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
 use crate::ownership::{Frozen, SerializedState};
@@ -25,9 +28,10 @@ use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Contention, DeferringShards, Page, PageInFlight, PauseView, TransactionRecovery};
 use bytes::Bytes;
 use callers::Callers;
+use contention::Contention;
+use deferring_shards::DeferringShards;
 use floe_raft::{ReplicaId, Term};
 use read_budget::ReadBudget;
 use std::collections::BTreeMap;

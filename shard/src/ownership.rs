@@ -3,9 +3,10 @@
 //! A merge makes a shard absorb its right neighbour. A recovery forces a new quorum on a shard that has permanently
 //! lost its majority.
 //!
-//! - `entry` defines their log entries, and `replica` proposes and applies them.
-//! - `merge` is the protocol between the leaders of two neighbours.
-//! - `recovery` defines what a surviving replica reports, and the orders that it carries out.
+//! - `entry` defines their log entries, which `multi_raft/ownership_entries.rs` applies.
+//! - `merge_request` defines what the leaders of two neighbours exchange. `crate::merge` has the protocol.
+//! - `recovery` defines what a surviving replica reports, and the orders that it carries out in
+//!   `multi_raft/recovery.rs`.
 //!
 //! Invariant: every change of a range raises its range epoch above all epochs under which any of its keys was owned
 //! before. So if two applied descriptors contain the same key, the one with the higher range epoch is correct. A
@@ -16,20 +17,16 @@
 //! longer exists.
 
 mod entry;
-mod merge;
+mod merge_request;
 mod recovery;
-mod replica;
 
 use floe_raft::{Index, Mark};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::descriptor::Descriptor;
-use crate::ids::ShardId;
-
 pub(crate) use entry::OWNERSHIP_VERSION;
 pub use entry::{OwnershipEntry, Release, ReleasedPiece};
-pub use merge::{Frozen, MERGE_BYTES_MAX, MergeRequest};
-pub(crate) use merge::{Merge, SerializedState};
+pub(crate) use merge_request::SerializedState;
+pub use merge_request::{Frozen, MERGE_BYTES_MAX, MergeRequest};
 pub use recovery::{ForcedQuorum, PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, RescueRows};
 
 /// Whether a shard serves its keys.
@@ -74,29 +71,5 @@ impl Ownership {
     #[inline]
     pub(crate) fn versioned(&self, at: Mark) -> Mark {
         Mark::new(at.term, at.index + self.version_offset)
-    }
-}
-
-impl Descriptor {
-    /// The descriptor of this shard after it has absorbed its frozen right neighbour.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn merged_with(&self, right: &Self) -> Self {
-        let mut merged = self.clone();
-        merged.range.end = right.range.end.clone();
-        merged.epoch.range = self.epoch.range.max(right.epoch.range) + 1;
-        merged
-    }
-
-    /// Whether this descriptor proves that the other shard no longer exists. It must be one that some replica has
-    /// applied.
-    #[doc(hidden)]
-    pub fn supersedes(&self, other: &Self) -> bool {
-        // A shard keeps its first key for life, so a newer owner of that key has replaced it. The meta shard has a
-        // key space of its own.
-        self.shard != other.shard
-            && self.shard.min(other.shard) != ShardId::META
-            && self.epoch.range > other.epoch.range
-            && self.range.contains(&other.range.start)
     }
 }

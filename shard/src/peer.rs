@@ -4,6 +4,10 @@
 //! heartbeats of all groups are coalesced into one `Beat`. These types are part of the released API and of the
 //! protocol.
 
+mod chunk_position;
+
+pub(crate) use chunk_position::ChunkPosition;
+
 use crate::descriptor::Descriptor;
 use crate::ids::{Epoch, NodeId, ShardId};
 use crate::request::{Answer, Request};

@@ -35,17 +35,17 @@
 //!   change until it is repaired.
 //! - The old files are deleted only when the WAL record of the new snapshot is durable.
 
-use crate::leadership::{Peers, Successor, successors};
-use std::collections::{BTreeMap, BTreeSet};
-
-use floe_raft::{Body, Change, EntryKind, Index, Membership, Nanos, ReplicaId, RoleKind};
-use rkyv::{Archive, Deserialize, Serialize};
-
-use crate::group::{Fetching, OnDurable, Replica};
+use crate::damage::{Damage, Severity};
 use crate::ids::{CoreAddr, ShardId};
+use crate::leadership::{Successor, successors};
 use crate::outbox::TurnOutbox;
+use crate::peer_cores::Peers;
+use crate::replica::{OnDurable, Replica};
 use crate::request::{Answer, Refusal};
 use crate::table::ReplicaTable;
+use floe_raft::{Index, Nanos, ReplicaId, RoleKind};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A corrupt replica becomes the last resort after this many election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u64 = 3;
@@ -96,37 +96,6 @@ pub enum RepairEvent {
     IoErrorsCleared(ShardId),
     /// Deliver this message to [`crate::MultiRaft::receive_repair`] on that core.
     Send(CoreAddr, RepairMessage),
-}
-
-/// How badly a replica is impaired, from mildest to worst.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Severity {
-    /// Its files fail with I/O errors, but are not known to be corrupt.
-    #[default]
-    IoErrors,
-    /// Parts of its state cannot be read.
-    Corrupt,
-    /// Its state is missing, or known to be wrong.
-    Lost,
-}
-
-/// What is wrong with a replica, and the progress of its repair.
-#[derive(Default)]
-pub(crate) struct Damage {
-    reason: String,
-    severity: Severity,
-    found_at: Nanos,
-    is_last_resort: bool,
-    /// The replica has stopped applying, so that the leader's snapshot will not be behind it.
-    awaits_snapshot: bool,
-    /// When it last knew of a leader.
-    leader_known_at: Nanos,
-    /// When it may ask for a snapshot again.
-    next_request_at: Nanos,
-    /// Until when other replicas count as unable to lead or to send a snapshot.
-    unable: BTreeMap<ReplicaId, Nanos>,
-    /// The voters that were offered the leadership, and when they may be offered it again.
-    offered: BTreeMap<ReplicaId, Nanos>,
 }
 
 /// The replicas of one core that are corrupt or have I/O errors.
@@ -422,112 +391,5 @@ impl Damage {
             return None;
         }
         Some((leader, replica.routes.to(leader)?))
-    }
-}
-
-impl Replica {
-    /// Whether its state is corrupt or lost. I/O errors do not count.
-    #[inline]
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.severity > Severity::IoErrors)
-    }
-
-    #[inline]
-    pub(crate) fn is_lost(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.severity == Severity::Lost)
-    }
-
-    /// Whether it is corrupt or has I/O errors, and leaves reads to other replicas.
-    #[inline]
-    pub(crate) fn defers_to_others(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| !damage.is_last_resort)
-    }
-
-    /// Whether it has stopped applying until a snapshot replaces its state.
-    #[inline]
-    pub(crate) fn awaits_repair(&self) -> bool {
-        self.work
-            .damage
-            .as_ref()
-            .is_some_and(|damage| damage.severity == Severity::Lost || damage.awaits_snapshot)
-    }
-
-    /// Whether it has stopped applying because the rows that the next entry needs could not be read.
-    pub(crate) fn has_failed_fetch(&self) -> bool {
-        matches!(self.work.fetching, Some(Fetching::Failed { .. }))
-    }
-
-    /// Whether the message is an append with an uncommitted change that would make this replica the only voter.
-    /// Such a change cannot be committed without it.
-    #[cold]
-    pub(crate) fn would_become_sole_voter(&self, body: &Body) -> bool {
-        let Body::Append { entries, commit, .. } = body else { return false };
-        let changes =
-            entries.iter().filter(|entry| entry.kind == EntryKind::Membership && entry.mark.index > *commit);
-        changes.filter_map(|entry| Membership::decode(&entry.data)).any(|(next, _)| next.voters == [self.id])
-    }
-
-    /// Rejects a membership change that removes voters and leaves only corrupt ones.
-    pub(crate) fn check_keeps_healthy_voter(&self, changes: &[Change], force: bool) -> Result<(), Refusal> {
-        let before = &self.raft.membership().voters;
-        let mut after = BTreeSet::from_iter(before.iter().copied());
-        for change in changes {
-            match change {
-                Change::AddVoter(id) => after.insert(*id),
-                Change::AddLearner(id) | Change::Remove(id) => after.remove(id),
-            };
-        }
-
-        let is_damaged = |id: &ReplicaId| {
-            if *id == self.id { self.is_damaged() } else { self.work.damaged_members.contains_key(id) }
-        };
-        let removed = Vec::from_iter(before.iter().copied().filter(|id| !after.contains(id)));
-        if removed.is_empty() || after.is_empty() || !after.iter().all(is_damaged) {
-            return Ok(());
-        }
-
-        // A corrupt leader keeps serving what it can, so it may remove voters that are no better off. A corrupt
-        // follower may never be able to lead, and not even `force` can change that.
-        if after.contains(&self.id) && (force || removed.iter().all(is_damaged)) {
-            return Ok(());
-        }
-
-        let nodes = after.iter().filter_map(|&id| self.descriptor.node_of(id));
-        let nodes = Vec::from_iter(nodes.map(|node| format!("node {}", node.0))).join(", ");
-        let reason = format!(
-            "only damaged voters would remain ({nodes}): wait for their repair, or remove them instead"
-        );
-        Err(Refusal::BadChange { reason })
-    }
-
-    /// Describes the replica's impairment for operators.
-    pub(crate) fn damage_report(&self) -> Option<String> {
-        let damage = self.work.damage.as_ref()?;
-        if damage.severity == Severity::IoErrors {
-            let reason = &damage.reason;
-            return Some(format!(
-                "its files fail with I/O errors: {reason}; it recovers once the cause is fixed"
-            ));
-        }
-        let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
-        let outlook = if damage.is_last_resort || is_declined {
-            "no healthy replica can replace it now: bring one back, restore the file and restart the node, \
-                 restore a backup, or see `floe salvage`"
-        } else {
-            "a healthy replica's snapshot will replace it"
-        };
-        Some(format!("the replica is damaged: {}; {outlook}", damage.reason))
-    }
-
-    /// The refusal for a request that the replica cannot serve because it is impaired.
-    pub(crate) fn damage_refusal(&self) -> Refusal {
-        if self.defers_to_others() {
-            return Refusal::AskAnother { shard: self.shard };
-        }
-        Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() }
-    }
-
-    pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {
-        self.raft.membership().voters.iter().copied().filter(|&id| id != self.id)
     }
 }

@@ -5,6 +5,9 @@
 //!
 //! Requests and answers cross the wire when they are forwarded, so a new field must be added to the codec, too.
 
+mod refusals;
+mod to_shard;
+
 use crate::command::VALUE_BYTES_MAX;
 use crate::descriptor::Descriptor;
 use crate::ids::{NodeId, ShardId};
@@ -14,8 +17,8 @@ use floe_raft::Nanos;
 use std::fmt;
 use std::time::Duration;
 
-pub use crate::compat::Request;
 pub use crate::query::{Query, Row, Versioned, ViewId};
+pub use to_shard::Request;
 
 /// Identifies one request in flight on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -16,7 +16,7 @@
 
 use crate::command::Stamp;
 use crate::config::SessionLimits;
-use crate::group::Replica;
+use crate::replica::Replica;
 use crate::request::{BusyReason, Refusal};
 use crate::session_table::{EXPIRY_VERSION, Expiry};
 use crate::table::ReplicaTable;

@@ -18,7 +18,7 @@ pub trait Sink {
     /// Appends a record to the core's WAL.
     fn write(&mut self, write: LogWrite);
 
-    /// Appends a [`LogWrite::Reset`] together with the snapshot that it refers to (`snapshot/in_wal.rs`).
+    /// Appends a [`LogWrite::Reset`] together with the snapshot that it refers to (`replica/wal_snapshot.rs`).
     fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes);
 
     /// Appends a [`LogWrite::Entries`]. There is at least one entry.

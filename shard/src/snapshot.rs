@@ -5,12 +5,12 @@
 //! instead.
 //!
 //! - `schedule` decides when a shard is saved and how many are saved at a time. `saved` handles the finished file.
-//! - `in_wal` stores a small snapshot in the WAL instead of a file.
 //! - `log_truncation` truncates the log afterwards.
 //! - `log_budget` limits the memory of all logs of a core, and decides which shard to save or truncate first.
-//! - `sender` and `receiver` are the two sides of a transfer, and `download` assembles the chunks on the follower.
-//! - `file_reads` and `file_pulls` are the two sides of a transfer of a machine's files.
-//! - `file` defines the format of a snapshot file.
+//! - `sender` and `receiver` are the two sides of a transfer.
+//!
+//! Each replica's own share of this state is in `crate::snapshot_state`, and `crate::snapshot_file` defines the format
+//! of a snapshot file. `replica/wal_snapshot.rs` stores a small snapshot in the WAL instead of a file.
 //!
 //! # A transfer
 //!
@@ -47,43 +47,31 @@
 //! - A shard saves one snapshot at a time. Its own and received snapshots share one counter, and it starts none
 //!   while a received one has been assigned a generation. An installed snapshot is therefore always the newest.
 
-mod download;
-mod file;
-mod file_pulls;
-mod file_reads;
-mod in_wal;
 mod log_budget;
 mod log_truncation;
+mod planted;
 mod receiver;
 mod saved;
 mod schedule;
 mod sender;
 
-pub(crate) use file::SnapshotFile;
-pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
-pub(crate) use receiver::{Incoming, finish_install};
+pub(crate) use log_truncation::rebase_bytes;
+pub(crate) use receiver::finish_install;
 pub(crate) use saved::SavedSnapshot;
-pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
-pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
+pub(crate) use schedule::RETRY_AFTER_NS;
+pub(crate) use sender::{end_transfers, with_outgoing};
 
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
-use crate::machine::FilePosition;
 use crate::outbox::TurnOutbox;
-use crate::peer::PeerMessage;
+use crate::peer::{ChunkPosition, PeerMessage};
+use crate::snapshot_state::{ChunkId, Offer};
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use log_budget::LogBudget;
-use receiver::{Offer, SnapshotReceiver};
+use receiver::SnapshotReceiver;
 use schedule::SnapshotSchedule;
-use sender::{ChunkId, SnapshotSender};
-
-/// The position of a chunk: in the snapshot itself, or in one of the files that its manifest lists.
-#[derive(Clone, Copy)]
-pub(crate) enum ChunkPosition {
-    Snapshot(u64),
-    File(FilePosition),
-}
+use sender::SnapshotSender;
 
 /// A transfer is aborted after this many election timeouts of silence.
 const SILENT_ELECTION_TIMEOUTS_MAX: u64 = 4;

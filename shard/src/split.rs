@@ -11,9 +11,11 @@
 //! ```
 //!
 //! - `finder` chooses the split key of a shard that is too large or too busy.
-//! - `order` defines the log entries, and decides when the leader proposes them.
+//! - `order` decides when the leader proposes the log entries, which `crate::split_entry` defines.
 //! - `parent` applies the split to the parent's replica.
 //! - `child` creates the child's replica.
+//!
+//! What each replica keeps meanwhile is in `crate::split_state`.
 //!
 //! For example, shard 3 owns `[a, z)` at range epoch 1, and applies a split at `m` as entry 100. It keeps `[a, m)`,
 //! and the child gets `[m, z)`, both at epoch 2. The child has the parent's members and replica ids. Its log starts
@@ -28,20 +30,17 @@ mod child;
 mod finder;
 mod order;
 mod parent;
-
-use std::collections::BTreeMap;
-
-use floe_raft::Index;
+mod planted;
 
 use crate::descriptor::Descriptor;
-use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::replica::Replica;
+use floe_raft::Index;
+use std::collections::BTreeMap;
 
 pub use child::Half;
 pub use finder::{IN_MEMORY_SPLIT_DIVISOR, SplitLimits};
-pub use order::Split;
-pub(crate) use order::{SPLIT_VERSION, SplitOrder, advance_order, cancel_order};
-pub(crate) use parent::{SavedState, Splitting};
+pub(crate) use order::{advance_order, cancel_order};
 
 /// The part of a request that reveals its keys, for sampling a shard's load.
 pub(crate) enum SampledRequest<'a> {

@@ -21,11 +21,11 @@ pub(crate) use round_robin::RoundRobinCursor;
 
 use crate::config::{BatchLimits, ShardConfig};
 use crate::descriptor::Descriptor;
-use crate::group::{Interner, Lifecycle, Replica};
 use crate::ids::{CoreAddr, ShardId};
-use crate::leadership::Peers;
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
+use crate::peer_cores::Peers;
+use crate::replica::{Interner, Lifecycle, Replica};
 use floe_raft::{Nanos, Raft, ReplicaId, Restored};
 use idle_sweep::IdleSweep;
 use slots::Slots;
@@ -444,6 +444,11 @@ impl ReplicaTable {
         self.timers.shrink();
         self.slots.shrink();
         trim_capacity(&mut self.replicas);
+    }
+
+    /// Whether a core was heard recently enough not to count as silent.
+    pub(crate) fn hears(&self, core: CoreAddr, peers: &Peers) -> bool {
+        self.now() < peers.silent_at(peers.heard_at(core), &self.config().raft)
     }
 }
 

@@ -21,21 +21,22 @@
 //! ```
 //!
 //! A *staged* commit takes one round instead of two. Every shard, including the primary, receives `Stage` at once,
-//! and the transaction has committed if all of them lock their parts (`lock_table.rs`).
+//! and the transaction has committed if all of them lock their parts (`locks/lock_table.rs`).
 //!
 //! | state | location | module |
 //! |---|---|---|
-//! | prepared parts, commit records, abort watermarks | replicated, and saved with the rows | `lock_table` |
+//! | prepared parts, commit records, abort watermarks | replicated, and saved with the rows | `crate::locks` |
 //! | optimistic locks on what transactions have read | the leader's memory | `optimistic` |
 //! | claims, which queue the calls that have conflicted | the leader's memory | `claims` |
 //! | outcomes whose `Resolve` is not applied yet | the leader's memory | `decisions` |
 //! | when versions were applied; writes in flight | the leader's memory | `history`, `inflight_writes` |
 //! | requests that wait for a lock, a claim or a pause | the leader's memory | `waiting` |
 //! | ranges whose writers a snapshot has paused | the leader's memory | `pauses` |
-//! | the age of parts and records | each replica's memory | `lock_monitor` |
+//! | the age of parts and records | each replica's memory | `crate::lock_monitor` |
 //!
-//! `step` defines the log entries, and `apply` applies them. `request` defines the requests that need no log entry,
-//! which a replica's `Participant` serves. `leader_locks` decides what waits for what.
+//! `command/transaction/step.rs` defines the log entries, and `apply` applies them. `leader_request/transaction.rs`
+//! defines the requests that need no log entry, which a replica's `Participant` serves. `leader_locks` decides what
+//! waits for what. This module re-exports the types of those entries and requests for the engine.
 //!
 //! Invariants:
 //!
@@ -52,63 +53,37 @@
 //! result.
 
 mod apply;
-mod archived;
 mod claims;
-mod contention;
 mod decisions;
 mod evaluate;
-mod few_keys;
 mod footprint;
 mod history;
 mod inflight_writes;
 mod leader_locks;
-mod lock_monitor;
-mod lock_table;
-mod mutating_batch;
-mod mutation;
+mod lock_stats;
 mod optimistic;
 mod page;
-mod part;
 mod participant;
 mod pauses;
-mod replica;
-mod request;
-mod small_bytes;
-mod span;
-mod span_index;
-mod step;
+mod planted;
 #[cfg(test)]
 mod tests;
 mod waiting;
 
-pub(crate) use apply::StepEntry;
-pub use archived::with_keys_read;
-pub(crate) use contention::Contention;
-pub(crate) use decisions::DeferringShards;
-pub use footprint::Footprint;
-pub use history::ViewNote;
-pub(crate) use lock_monitor::LockMonitor;
-pub use lock_monitor::{LockStats, OverdueLock};
-pub use lock_table::LockTableItem;
-pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
-pub use mutating_batch::decode_mutating_batch;
-pub(crate) use mutating_batch::{encode_mutating_batch, mutating_batch_overhead};
-pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
-pub(crate) use page::PageInFlight;
-pub use part::{
-    Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, PART_BYTES_MAX, Part, RANGE_DELETES_MAX,
-    TRANSACTION_BYTES_MAX,
+pub use crate::command::transaction::{
+    Access, Append, Change, Check, Cleanup, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, MUTATED_BYTES_MAX,
+    Mutation, PART_BYTES_MAX, Part, RANGE_DELETES_MAX, STEP_VERSION, STEP_VERSION_OF_0_5, SmallBytes, Span,
+    TRANSACTION_BYTES_MAX, Token, TransactionId, TransactionStep, decode_mutating_batch, with_keys_read,
+    with_precise_mutations, witness_of,
 };
-pub(crate) use participant::Participant;
-pub use request::{
-    Checkpoint, Claim, Page, Pages, PauseView, READ_KEYS_MAX, Reads, RecoveryKind, Ticket, Token,
+pub use crate::leader_request::{
+    Checkpoint, Claim, Page, Pages, PauseView, READ_KEYS_MAX, Reads, RecoveryKind, Ticket,
     TransactionRecovery,
 };
-pub use small_bytes::SmallBytes;
-pub use span::{Access, Span};
-pub(crate) use span_index::SpanIndex;
-pub(crate) use step::STEP_VERSION_OF_0_6;
-pub use step::{
-    Cleanup, STEP_VERSION, STEP_VERSION_OF_0_5, TransactionId, TransactionStep, with_precise_mutations,
-    witness_of,
-};
+pub use crate::locks::LockTableItem;
+pub(crate) use apply::{StepEntry, TIMEOUT_MIN_NS};
+pub use footprint::Footprint;
+pub use history::ViewNote;
+pub use lock_stats::{LockStats, OverdueLock};
+pub(crate) use participant::Participant;
+pub(crate) use waiting::Blocked;

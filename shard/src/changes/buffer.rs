@@ -3,17 +3,16 @@
 //! The changes are copied into chunks, so the buffer never keeps a log entry, a network frame or a view alive.
 //! `Recorders` evicts the oldest chunks, which raises the buffer's floor.
 
-use super::net_effect::net_effect;
-use super::records::{ChangeRecord, ChangeRecords, RecordedChange, append_record};
-use super::request::{ChangesFound, PollPiece, SHORT_REPLY_BYTES, WaitPolicy};
-use crate::KeyRange;
-use crate::transaction::Span;
+use crate::command::changes::{ChangeRecord, ChangeRecords, RecordedChange, append_record, net_effect};
+use crate::command::transaction::Span;
+use crate::descriptor::KeyRange;
+use crate::leader_request::{ChangesFound, PollPiece, SHORT_REPLY_BYTES, WaitPolicy};
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-pub(super) const CHUNK_BYTES: usize = 8 << 10;
+pub(crate) const CHUNK_BYTES: usize = 8 << 10;
 /// The record of a put is at most this much longer than the put's payload.
 const RECORD_OVERHEAD_BYTES: usize = 32;
 /// The maximum size that one poll scans and returns, apart from its first entry. Clipping may enlarge that entry by
@@ -42,17 +41,17 @@ pub(crate) struct ChangeBuffer {
 }
 
 impl ChangeBuffer {
-    pub(super) fn above(floor: u64) -> Self {
+    pub(crate) fn above(floor: u64) -> Self {
         Self { floor, ..Self::default() }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.full_bytes + self.open.records.capacity()
     }
 
     /// Adds a record with the changes that `fill` appends. `len` is an estimate of their size.
     #[inline]
-    pub(super) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
         if self.open.records.len() + len > CHUNK_BYTES && !self.open.records.is_empty() {
             let Chunk { records, last_version, written_at } = std::mem::take(&mut self.open);
             self.full_bytes += records.capacity();
@@ -69,7 +68,7 @@ impl ChangeBuffer {
     }
 
     /// Timestamps the chunks that were written since the last call. Returns the size of the largest one.
-    pub(super) fn timestamp_new_chunks(&mut self, now: Nanos) -> usize {
+    pub(crate) fn timestamp_new_chunks(&mut self, now: Nanos) -> usize {
         if self.open.written_at.is_some() {
             return 0;
         }
@@ -83,12 +82,12 @@ impl ChangeBuffer {
     }
 
     /// When the chunk that [`ChangeBuffer::evict`] would drop was last written.
-    pub(super) fn oldest_written_at(&self) -> Nanos {
+    pub(crate) fn oldest_written_at(&self) -> Nanos {
         self.full.front().map_or(self.open.written_at, |chunk| chunk.written_at).unwrap_or(Nanos::MAX)
     }
 
     /// Drops the oldest chunk, and raises the floor to its last version.
-    pub(super) fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         let last = match self.full.pop_front() {
             Some(chunk) => {
                 self.full_bytes -= chunk.records.capacity();
@@ -106,7 +105,7 @@ impl ChangeBuffer {
         self.absorbed.retain(|(_, floor)| *floor > last);
     }
 
-    pub(super) fn on_absorbed(&mut self, start: &[u8], version: u64) {
+    pub(crate) fn on_absorbed(&mut self, start: &[u8], version: u64) {
         self.absorbed.retain(|(earlier, _)| **earlier < *start);
         self.absorbed.push((Bytes::copy_from_slice(start), version));
     }
@@ -129,7 +128,7 @@ impl ChangeBuffer {
 
     /// Serves a poll, given the shard's current version `newest`. Returns the version up to which it has searched,
     /// and what it found.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         pieces: &[PollPiece],
         wait_policy: WaitPolicy,
@@ -223,4 +222,19 @@ fn append_unseen(
         }
     }
     true
+}
+
+/// The settings `watch.buffer_bytes` and `watch.keep_for`.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchLimits {
+    /// The memory budget, beyond which the oldest changes are evicted.
+    pub buffer_bytes: usize,
+    /// A shard stops recording after this time without a request.
+    pub keep_for_ns: Nanos,
+}
+
+impl Default for WatchLimits {
+    fn default() -> Self {
+        Self { buffer_bytes: 64 << 20, keep_for_ns: 600_000_000_000 }
+    }
 }

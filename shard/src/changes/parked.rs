@@ -10,11 +10,10 @@
 //! version immediately by a new leader, before a leadership transfer, and otherwise within a second.
 
 use super::ChangeBuffer;
-use super::request::{ChangesFound, PollPiece, WaitPolicy};
-use crate::LeaderReply;
+use crate::leader_request::{ChangesFound, LeaderReply, PollPiece, WaitPolicy};
+use crate::locks::SpanIndex;
 use crate::outbox::TurnOutbox;
 use crate::request::RequestId;
-use crate::transaction::SpanIndex;
 use floe_raft::{Nanos, Term, if_planted};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,9 +34,9 @@ struct ParkedPoll {
 #[derive(Default)]
 pub(crate) struct ParkedPolls {
     /// Term and range epoch.
-    pub(super) tenure: (Term, u64),
+    pub(crate) tenure: (Term, u64),
     /// The last time at which a watch request arrived or a poll was parked.
-    pub(super) used_at: Nanos,
+    pub(crate) used_at: Nanos,
     /// The shard's version when the tenure began.
     first_version: u64,
     seen: u64,
@@ -50,12 +49,12 @@ pub(crate) struct ParkedPolls {
 }
 
 impl ParkedPolls {
-    pub(super) fn new(now: Nanos, tenure: (Term, u64), version: u64) -> Self {
+    pub(crate) fn new(now: Nanos, tenure: (Term, u64), version: u64) -> Self {
         Self { tenure, used_at: now, first_version: version, ..Self::default() }
     }
 
     /// Parks a poll that has found nothing up to `version`, the shard's current version.
-    pub(super) fn park(
+    pub(crate) fn park(
         &mut self,
         now: Nanos,
         id: RequestId,
@@ -93,14 +92,14 @@ impl ParkedPolls {
     }
 
     /// When the oldest poll times out.
-    pub(super) fn deadline(&self) -> Option<Nanos> {
+    pub(crate) fn deadline(&self) -> Option<Nanos> {
         let oldest = self.polls.values().next()?;
         let timeout_ns = if self.is_oldest_behind() { SECOND } else { PARKED_NS_MAX };
         Some(oldest.since + timeout_ns)
     }
 
     /// Answers the polls whose keys were written, and those that have timed out.
-    pub(super) fn advance(
+    pub(crate) fn advance(
         &mut self,
         now: Nanos,
         buffer: &ChangeBuffer,
@@ -143,7 +142,7 @@ impl ParkedPolls {
     }
 
     /// Answers the polls whose consumers are behind, before leadership is transferred.
-    pub(super) fn before_leadership_transfer(&mut self, outbox: &mut TurnOutbox) {
+    pub(crate) fn before_leadership_transfer(&mut self, outbox: &mut TurnOutbox) {
         while self.is_oldest_behind() {
             self.end_oldest(outbox);
         }
@@ -151,7 +150,7 @@ impl ParkedPolls {
 
     /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
     /// longer speak for these keys.
-    pub(super) fn send_all_back(self, outbox: &mut TurnOutbox) {
+    pub(crate) fn send_all_back(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
             outbox.reply(poll.id, LeaderReply::Resend);
         }

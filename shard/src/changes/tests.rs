@@ -1,7 +1,8 @@
 //! Tests the replies to watch polls on shards with one replica. The simulator checks what consumers see end to end.
 
 use super::*;
-use crate::transaction::Span;
+use crate::command::changes::net_effect;
+use crate::command::transaction::Span;
 use crate::*;
 use floe_raft::Nanos;
 use std::collections::BTreeMap;
@@ -245,7 +246,7 @@ fn net_effect_produces_same_rows_as_original_entry() {
         for digit in 0..3 {
             choices[number / choices.len().pow(digit) % choices.len()].append_to(&mut entry);
         }
-        let net = Vec::from_iter(net_effect::net_effect(ChangeRecord(&entry)));
+        let net = Vec::from_iter(net_effect(ChangeRecord(&entry)));
         assert_eq!(rows_after(net.iter().copied()), rows_after(ChangeRecord(&entry)), "entry {number}");
         let ranges = net.iter().map(|change| change.span()).filter(|span| matches!(span, Span::Range(..)));
         assert!(ranges.is_sorted_by(|low, high| !low.reaches(high.start())), "entry {number}");

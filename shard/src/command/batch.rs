@@ -8,15 +8,13 @@
 //! archive | indexes among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
 //! ```
 
-use crate::changes::RecordedChange;
-use crate::transaction::Span;
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
-
 use super::{CommandError, CommandView, ConditionView, EffectView, with_command};
+use crate::command::changes::RecordedChange;
+use crate::command::transaction::Span;
 use crate::descriptor::KeyRange;
 use crate::query::Versioned;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of additions in one batch.
 pub const ADDITIONS_MAX: usize = 1024;

@@ -9,10 +9,9 @@
 //! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
 //! part of the range epoch. Bit 60 marks version 4, bits 59 and 60 mark version 5, and all three mark version 6.
 
-use bytes::Bytes;
-
+use crate::command::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5, STEP_VERSION_OF_0_6};
 use crate::cursor::Cursor;
-use crate::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5, STEP_VERSION_OF_0_6};
+use bytes::Bytes;
 
 const IS_STEP_OF_0_6: u64 = 1 << 58;
 const IS_STEP_OF_0_5: u64 = 1 << 59;

@@ -1,7 +1,11 @@
 //! [`MultiRaft::collect`] is the released way to run a turn. It wraps `collect_into` with a sink that clones the
 //! output.
 
-use crate::{CoreAddr, Epoch, LogWrite, MultiRaft, Output, PeerMessage, ShardId, ShardState, Sink};
+use crate::ids::{CoreAddr, Epoch, ShardId};
+use crate::multi_raft::MultiRaft;
+use crate::output::{LogWrite, Output, ShardState};
+use crate::peer::PeerMessage;
+use crate::sink::Sink;
 use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 

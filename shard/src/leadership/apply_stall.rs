@@ -7,7 +7,7 @@
 //! not campaign until it makes progress again ([`floe_raft::Raft::set_wedged`]).
 
 use super::set_wedged;
-use crate::group::{Fetching, Lifecycle, Replica};
+use crate::replica::{Fetching, Lifecycle, Replica};
 use crate::request::Refusal;
 use crate::table::ReplicaTable;
 use floe_raft::{Index, Nanos};

@@ -24,8 +24,8 @@
 //! A tied replica that cannot hear a majority campaigns once, and then waits for the next pass (`passes.rs`). That
 //! one pre-vote makes it forget its leader, and lets a removed replica find out that it was removed.
 
-use super::Peers;
-use crate::group::Replica;
+use crate::peer_cores::Peers;
+use crate::replica::Replica;
 use crate::table::{ReadyQueue, ReplicaTable, RoundRobinCursor};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind, mix};
 use std::collections::BTreeSet;
@@ -97,7 +97,7 @@ impl Elections {
         while started < free
             && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {
-            if table[slot].maybe_campaign(now) {
+            if maybe_campaign(&mut table[slot], now) {
                 started += 1;
                 let replica = &table[slot];
                 // Without a majority, further campaigns are pointless. The pass that runs when a peer returns
@@ -122,7 +122,7 @@ impl Elections {
     pub(super) fn queue_head_starts(&mut self, table: &ReplicaTable) {
         for slot in self.head_start_cursor.next(|from| self.with_head_start.range(from..).copied()) {
             let replica = &table[slot];
-            if replica.may_use_head_start() {
+            if may_use_head_start(replica) {
                 self.waiting.push(slot);
             } else if replica.head_starts == 0 {
                 self.with_head_start.remove(&slot);
@@ -160,7 +160,7 @@ pub(super) fn schedule_ranked_campaign(
 }
 
 fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &ReplicaTable) -> bool {
-    id == replica.id || replica.routes.to(id).is_some_and(|core| peers.hears(core, table))
+    id == replica.id || replica.routes.to(id).is_some_and(|core| table.hears(core, peers))
 }
 
 fn hears_quorum(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool {
@@ -168,41 +168,41 @@ fn hears_quorum(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool 
     voters.iter().filter(|&&id| hears(replica, id, peers, table)).count() > voters.len() / 2
 }
 
-impl Replica {
-    /// Whether the replica can use a head start now. A candidate cannot, because it would only throw away the votes
-    /// that it has collected.
-    pub(crate) fn may_use_head_start(&self) -> bool {
-        self.head_starts > 0
-            && self.is_participating()
-            && self.raft.role() != RoleKind::Candidate
-            && !self.raft.is_bound()
-            && self.reaches_quorum()
-    }
+/// Whether the replica can use a head start now. A candidate cannot, because it would only throw away the votes
+/// that it has collected.
+pub(crate) fn may_use_head_start(replica: &Replica) -> bool {
+    replica.head_starts > 0
+        && replica.is_participating()
+        && replica.raft.role() != RoleKind::Candidate
+        && !replica.raft.is_bound()
+        && replica.reaches_quorum()
+}
 
-    /// Delays this replica's first election in a new shard, so that the voter with the head starts wins. That voter
-    /// first has to elect in the `ahead` shards that are queued before this one.
-    pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, ahead: usize, config: &Config) {
-        if self.head_starts == 0 {
-            let queued_ns = (ahead / ELECTED_PER_INTERVAL) as Nanos * config.heartbeat_interval_ns;
-            let timeout = LATE_MAX * config.election_timeout_max_ns + queued_ns;
-            self.raft.set_election_timeout(self.raft.deadline().saturating_sub(now).saturating_add(timeout));
-        }
+/// Delays this replica's first election in a new shard, so that the voter with the head starts wins. That voter
+/// first has to elect in the `ahead` shards that are queued before this one.
+pub(crate) fn yield_to_first_voter(replica: &mut Replica, now: Nanos, ahead: usize, config: &Config) {
+    if replica.head_starts == 0 {
+        let queued_ns = (ahead / ELECTED_PER_INTERVAL) as Nanos * config.heartbeat_interval_ns;
+        let timeout = LATE_MAX * config.election_timeout_max_ns + queued_ns;
+        replica
+            .raft
+            .set_election_timeout(replica.raft.deadline().saturating_sub(now).saturating_add(timeout));
     }
+}
 
-    /// Starts the replica's campaign if it is still due, and returns whether it did. The replica may have heard
-    /// from a leader while it was queued.
-    fn maybe_campaign(&mut self, now: Nanos) -> bool {
-        if !self.is_participating() || self.raft.is_leader() {
-            return false;
-        }
-        if self.raft.deadline() <= now {
-            self.raft.tick(now);
-        } else if self.may_use_head_start() {
-            self.head_starts -= 1;
-            self.raft.campaign(now);
-        } else {
-            return false;
-        }
-        self.raft.is_candidate()
+/// Starts the replica's campaign if it is still due, and returns whether it did. The replica may have heard
+/// from a leader while it was queued.
+fn maybe_campaign(replica: &mut Replica, now: Nanos) -> bool {
+    if !replica.is_participating() || replica.raft.is_leader() {
+        return false;
     }
+    if replica.raft.deadline() <= now {
+        replica.raft.tick(now);
+    } else if may_use_head_start(replica) {
+        replica.head_starts -= 1;
+        replica.raft.campaign(now);
+    } else {
+        return false;
+    }
+    replica.raft.is_candidate()
 }

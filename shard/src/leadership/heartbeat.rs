@@ -4,13 +4,14 @@
 //! `lists.rs`. All such heartbeats from one core to another in a turn are coalesced into one [`Beat`], and so are
 //! their responses.
 
+use super::Leadership;
 use super::support::SupportMessage;
-use super::{CoreHealth, Leadership};
 use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::outbox::TurnOutbox;
 use crate::output::Output;
 use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerMessage};
+use crate::peer_cores::CoreHealth;
 use crate::sink::Sink;
 use crate::status::Stats;
 use crate::table::ReplicaTable;

@@ -18,8 +18,8 @@
 //! to serve a read.
 
 use super::Leadership;
-use crate::group::Replica;
 use crate::outbox::TurnOutbox;
+use crate::replica::Replica;
 use crate::table::{ReadyQueue, ReplicaTable};
 use floe_raft::Nanos;
 
@@ -95,7 +95,7 @@ impl Leadership {
     pub(crate) fn update_lists(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
         let now = table.now();
         let replica = &mut table[slot];
-        if !replica.leads_awake() {
+        if !leads_awake(replica) {
             return false;
         }
         if slot >= self.lists.flags.len() {
@@ -151,7 +151,7 @@ impl Leadership {
             // A busy group goes to the back of the list, because its appends will probably settle it.
             if std::mem::take(&mut self.lists.flags[slot].is_flowing) || self.lists.flags[slot].needs_retry {
                 self.lists.settle.push(slot);
-            } else if table[slot].leads_awake() {
+            } else if leads_awake(&table[slot]) {
                 self.settle(slot, table, outbox);
             }
         }
@@ -164,7 +164,7 @@ impl Leadership {
     fn retry(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let replica = &table[slot];
-        if !replica.leads_awake()
+        if !leads_awake(replica)
             || !self.needs_retry(replica)
             || self.older.maybe_quiesce(slot, &self.peers, table)
         {
@@ -214,17 +214,8 @@ impl Leadership {
     }
 }
 
-impl Replica {
-    /// Whether the replica needs a turn after an input that concerned only Raft. An established leader needs none
-    /// unless Raft has output.
-    #[inline]
-    pub(crate) fn needs_turn(&self) -> bool {
-        !self.leads || !self.raft.is_leader() || self.raft.has_ready()
-    }
-
-    fn leads_awake(&self) -> bool {
-        self.is_leading() && !self.raft.is_quiet()
-    }
+fn leads_awake(replica: &Replica) -> bool {
+    replica.is_leading() && !replica.raft.is_quiet()
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@
 
 use super::support::Release;
 use super::{Leadership, elections};
-use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use floe_raft::{Config, GrantedSupport, Message, Nanos, ReplicaId, if_planted};
 use std::sync::Arc;

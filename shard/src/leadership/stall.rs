@@ -13,7 +13,7 @@
 //! it just before their own disks stalled.
 
 use super::lists::LeaderLists;
-use crate::group::Replica;
+use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos};

@@ -47,8 +47,8 @@
 //!    which does not ask for support. Either core ends this with an immediate heartbeat, ahead of the new group's
 //!    first message.
 
-use super::CoreHealth;
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::peer_cores::CoreHealth;
 use crate::table::ReplicaTable;
 use floe_raft::{Config, GrantedSupport, LATE_MAX, Nanos, ReplicaId, Support, Term, if_planted};
 use rkyv::{Archive, Deserialize, Serialize};

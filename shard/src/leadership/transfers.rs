@@ -3,16 +3,16 @@
 //! | reason | target |
 //! |---|---|
 //! | The node is stopping. | The best of the [`successors`], and if that fails the next best. The remaining shards hold ordinary elections. |
-//! | The core has a lasting shortage (`health.rs`). | The best successor that is healthier and caught up. |
+//! | The core has a lasting shortage (`peer_cores/health.rs`). | The best successor that is healthier and caught up. |
 //! | The placement driver prefers another node. | That node, if it is healthy and caught up. |
 //!
 //! A replica that is corrupt or is being moved away chooses from the same successors. Only the last row depends on
 //! the meta shard, which matters because the same full disk or shutdown may have made the meta shard unavailable.
 //! Elections never wait for a transfer.
 
-use super::{CoreHealth, Peers};
-use crate::group::Replica;
 use crate::ids::{NodeId, ShardId};
+use crate::peer_cores::{CoreHealth, Peers};
+use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
@@ -180,13 +180,13 @@ pub(crate) struct Successor {
 pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Vec<Successor> {
     let replica = &table[slot];
     let mut all = Vec::from_iter(replica.other_voters().filter_map(|id| {
-        let core = replica.routes.to(id).filter(|&core| peers.hears(core, table))?;
+        let core = replica.routes.to(id).filter(|&core| table.hears(core, peers))?;
         let stays = replica.work.current_move.is_none_or(|order| order.from != Some(core.node));
         Some(Successor {
             id,
             node: core.node,
             health: peers.health(core),
-            is_ready: stays && replica.is_follower_caught_up(id),
+            is_ready: stays && is_follower_caught_up(replica, id),
         })
     }));
 
@@ -197,10 +197,8 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Ve
     all
 }
 
-impl Replica {
-    /// Whether a follower is close enough to take over. Under load it rarely has every committed entry at any given
-    /// moment, but it catches up during the transfer.
-    pub(crate) fn is_follower_caught_up(&self, follower: ReplicaId) -> bool {
-        self.raft.matched(follower) >= self.raft.commit() || self.raft.is_ready(follower)
-    }
+/// Whether a follower is close enough to take over. Under load it rarely has every committed entry at any given
+/// moment, but it catches up during the transfer.
+pub(crate) fn is_follower_caught_up(replica: &Replica, follower: ReplicaId) -> bool {
+    replica.raft.matched(follower) >= replica.raft.commit() || replica.raft.is_ready(follower)
 }

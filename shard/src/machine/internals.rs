@@ -48,14 +48,14 @@ pub trait StoreInternals {
         None
     }
 
-    /// The I/O error that the machine's files currently fail with. Unlike [corruption](Self::damage), it
+    /// The I/O error that the machine's files currently fail with. Unlike [corruption](Self::corruption), it
     /// can clear, and says nothing about the data. After a failed [`restore`](super::StateMachine::restore), it
     /// indicates that the files may be intact.
     fn io_error(&self) -> Option<String> {
         None
     }
 
-    /// A counter that increases whenever any machine of this node finds [corruption](Self::damage), or its
+    /// A counter that increases whenever any machine of this node finds [corruption](Self::corruption), or its
     /// [I/O errors](Self::io_error) begin or end. It saves polling every machine.
     fn corruption_count(&self) -> u64 {
         0

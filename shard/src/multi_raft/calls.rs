@@ -6,11 +6,14 @@ use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Liveness;
 use crate::leadership::support::SupportMessage;
-use crate::machine::Compacting;
-use crate::machine::{Pressure, StateView};
-use crate::placement::{self, Move};
+use crate::machine::{Compacting, Pressure, StateView};
+use crate::placement;
 use crate::request::RequestId;
-use crate::split::{self, Split, SplitEvent, SplitLimits, SplitOrder};
+use crate::shard_move::Move;
+use crate::snapshot::rebase_bytes;
+use crate::split::{self, SplitEvent, SplitLimits};
+use crate::split_entry::Split;
+use crate::split_state::SplitOrder;
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
 use crate::transaction::{Footprint, LockStats};
 use bytes::Bytes;
@@ -360,7 +363,7 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn rebase_bytes(&self, shard: ShardId, file_cost_bytes: u64) -> u64 {
         let in_wal_max = self.snapshots.schedule.wal_snapshot_bytes_max;
-        self.table.get(shard).map_or(0, |replica| replica.rebase_bytes(file_cost_bytes, in_wal_max))
+        self.table.get(shard).map_or(0, |replica| rebase_bytes(replica, file_cost_bytes, in_wal_max))
     }
 
     /// The memory pressure from unflushed data. All state machines of a node share that memory, so it is enough to

@@ -1,14 +1,13 @@
 //! The methods of `MultiRaft` for merges and recoveries. The protocols are described in `ownership.rs` and its
 //! submodules.
 
-use floe_raft::Nanos;
-
 use super::MultiRaft;
 use crate::descriptor::Descriptor;
-use crate::group::Lifecycle;
 use crate::ids::ShardId;
 use crate::machine::{StateMachine, StateView};
 use crate::ownership::{RecoveryOrder, ReplicaReport, Service};
+use crate::replica::Lifecycle;
+use floe_raft::Nanos;
 
 #[doc(hidden)]
 impl MultiRaft {

@@ -2,8 +2,10 @@
 //! bugs.
 
 use super::MultiRaft;
+use crate::ids::ShardId;
+use crate::leader_request::LeaderRequest;
 use crate::ownership::MergeRequest;
-use crate::{Answer, LeaderRequest, RequestId, ShardId};
+use crate::request::{Answer, RequestId};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -40,7 +42,7 @@ impl MultiRaft {
     /// Planted bug: publishes the merged descriptor when the merge has only been requested.
     pub(super) fn publish_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
         if let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = request
-            && let Ok((right, _)) = crate::open_dump(snapshot)
+            && let Ok((right, _)) = crate::snapshot_file::open_dump(snapshot)
         {
             self.splits.on_descriptor(&self.table[slot].descriptor.merged_with(&right.descriptor));
         }

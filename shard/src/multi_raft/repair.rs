@@ -1,13 +1,13 @@
 //! The methods of `MultiRaft` that detect and repair corrupt replicas, and that throttle single replicas. The
 //! protocol is described in `shard/src/repair.rs`.
 
-use crate::check::{self, CHECK_VERSION};
-use floe_raft::{EntryKind, Nanos, ReplicaId};
-
 use super::MultiRaft;
+use crate::check::{self, CHECK_VERSION};
+use crate::damage::Severity;
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::Pressure;
-use crate::repair::{RepairEvent, RepairMessage, Severity};
+use crate::repair::{RepairEvent, RepairMessage};
+use floe_raft::{EntryKind, Nanos, ReplicaId};
 
 #[doc(hidden)]
 impl MultiRaft {

@@ -1,19 +1,21 @@
 //! Creates and destroys the replicas of a core, and informs every component that keeps state about them.
 //!
 //! A new replica starts in `Lifecycle::Booting` and runs once its first WAL record is durable. A removed replica
-//! enters `Lifecycle::Leaving`, and its data is deleted once its tombstone is durable. `group/members.rs` explains
+//! enters `Lifecycle::Leaving`, and its data is deleted once its tombstone is durable. `replica/members.rs` explains
 //! when either is allowed.
 
 use super::MultiRaft;
 use crate::activity::ActivityKind;
-use crate::compat::results::Results;
 use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
-use crate::group::{FOUNDED_AT, OnDurable};
 use crate::ids::{CoreAddr, ShardId};
+use crate::leadership::yield_to_first_voter;
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
-use crate::split::{Half, SavedState};
+use crate::replica::{FOUNDED_AT, OnDurable};
+use crate::split::Half;
+use crate::split_state::SavedState;
+use crate::system_state::Results;
 use bytes::Bytes;
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 
@@ -50,7 +52,7 @@ impl MultiRaft {
         let state = ShardState::first(&descriptor, place.replica, FOUNDED_AT);
         let slot = self.add(state, descriptor, machine, Origin::Empty);
         let (replica, config) = self.table.with_config(slot);
-        replica.yield_to_first_voter(now, slot, &config.raft);
+        yield_to_first_voter(replica, now, slot, &config.raft);
     }
 
     /// Creates this node's initial replica of the meta shard, unless the node is not in `founders` or has ever had

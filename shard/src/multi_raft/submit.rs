@@ -5,18 +5,19 @@
 //! and otherwise waits for a ReadIndex round.
 
 use super::MultiRaft;
-use crate::LeaderRequest;
+use crate::command::transaction::{STEP_VERSION, TransactionStep};
 use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
-use crate::group::{ADMIN_VERSION, Lifecycle, PendingRead, ReadKind, RequestedChange};
 use crate::ids::{NodeId, Route, ShardId};
-use crate::leadership::CoreHealth;
+use crate::leader_request::LeaderRequest;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::{DeferredRead, Waiter};
 use crate::ownership::MergeRequest;
+use crate::peer_cores::CoreHealth;
+use crate::pending_read::{PendingRead, ReadKind};
+use crate::replica::{ADMIN_VERSION, Lifecycle, RequestedChange};
 use crate::request::{Answer, BusyReason, Consistency, MemberChange, Query, Refusal, RequestId};
 use crate::split::SampledRequest;
-use crate::transaction::{STEP_VERSION, TransactionStep};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
 use std::sync::Arc;

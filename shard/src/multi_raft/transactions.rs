@@ -2,8 +2,10 @@
 //! notes that let transactions read published views (`transaction/history.rs`).
 
 use super::MultiRaft;
+use crate::command::transaction::TransactionId;
 use crate::ids::ShardId;
-use crate::transaction::{LockTableItem, TransactionId, ViewNote};
+use crate::locks::LockTableItem;
+use crate::transaction::ViewNote;
 
 #[doc(hidden)]
 impl MultiRaft {

@@ -16,14 +16,14 @@
 
 use super::MultiRaft;
 use super::replicas::NO_LONGER_A_MEMBER;
-use crate::check::CheckedState;
-use crate::group::{ApplyOutcome, Fetching, Lifecycle, Replica};
 use crate::ids::ShardId;
 use crate::leadership::send_raft_message;
 use crate::outbox::{Event, TurnOutbox, Waiter};
 use crate::output::{LogWrite, Output, PersistToken};
 use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
+use crate::replica::{Fetching, Lifecycle, Replica};
+use crate::replica_context::ApplyOutcome;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
 use crate::split::Splits;
@@ -539,7 +539,7 @@ impl MultiRaft {
             replica.record_applied(mark, size);
             if let Some(entry) = &non_command {
                 replica.apply_other(entry, outbox);
-                if let Some(checked) = CheckedState::at(entry, replica) {
+                if let Some(checked) = replica.checked_state(entry) {
                     outbox.events.push(Event::Checked(Box::new(checked)));
                 }
             }

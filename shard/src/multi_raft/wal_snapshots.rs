@@ -1,4 +1,4 @@
-//! The calls with which the worker stores snapshots in the WAL. `snapshot/in_wal.rs` explains the protocol.
+//! The calls with which the worker stores snapshots in the WAL. `replica/wal_snapshot.rs` explains the protocol.
 
 use super::MultiRaft;
 use crate::ids::ShardId;

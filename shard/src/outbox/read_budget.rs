@@ -9,9 +9,9 @@
 //! | the core | what the turn has left of [`TURN_BYTES_MAX`]; the last result may exceed it |
 //! | a job | one of [`JOBS_MAX`] places, until the core has taken the result |
 
-use crate::group::PendingRead;
 use crate::ids::ShardId;
 use crate::machine::Job;
+use crate::pending_read::PendingRead;
 use floe_raft::Index;
 use std::collections::VecDeque;
 

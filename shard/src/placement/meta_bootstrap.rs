@@ -15,8 +15,8 @@
 
 use super::Placement;
 use crate::descriptor::{Descriptor, KeyRange, ReplicaRole};
-use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
+use crate::replica::{ADMIN_VERSION, Replica};
 use crate::table::ReplicaTable;
 use floe_raft::{EntryKind, if_planted};
 

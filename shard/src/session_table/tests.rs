@@ -1,6 +1,6 @@
 use super::*;
-use crate::Results;
 use crate::query::Versioned;
+use crate::system_state::Results;
 use floe_checker::random::Random;
 
 const WRITTEN: Answer = Answer::Written { version: 7 };

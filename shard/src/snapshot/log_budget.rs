@@ -22,8 +22,8 @@
 use super::log_truncation::maybe_compact;
 use super::schedule::SnapshotSchedule;
 use super::sender;
-use crate::group::Replica;
 use crate::outbox::TurnOutbox;
+use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use std::cmp::Reverse;
 

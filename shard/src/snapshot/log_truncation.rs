@@ -5,7 +5,7 @@
 //! A WAL segment can be freed once no shard needs any of its records. A shard that is never written would pin its
 //! last records in an old segment forever. Its few entries are therefore *copied forward*: one `Reset` record
 //! restates the whole replica at the end of the WAL. That happens at most once between two snapshots. If the shard
-//! pins the WAL again, it saves a snapshot. So does a shard whose snapshot is in the WAL (`in_wal.rs`).
+//! pins the WAL again, it saves a snapshot. So does a shard whose snapshot is in the WAL (`replica/wal_snapshot.rs`).
 //!
 //! Uncommitted entries cannot go into a snapshot, so they are copied each time that they pin the WAL. If they fill
 //! most of the WAL, each copy makes the next one due. Such copies are therefore rate-limited, or they would delay the
@@ -27,10 +27,10 @@
 use super::log_budget::LogBudget;
 use super::schedule::{SnapshotReason, SnapshotSchedule};
 use crate::config::ShardConfig;
-use crate::group::{OwnRecord, Replica};
 use crate::ids::ShardId;
+use crate::replica::{OwnRecord, Replica};
 use crate::table::ReplicaTable;
-use floe_raft::{Entry, Mark, Nanos};
+use floe_raft::Nanos;
 
 /// A shard with at most this much log since its last snapshot is copied forward once before it has to save a
 /// snapshot.
@@ -71,7 +71,7 @@ impl SnapshotSchedule {
             if replica.work.own_records.iter().any(|record| matches!(record, OwnRecord::WithSnapshot(..))) {
                 continue;
             }
-            if let Some(copied) = replica.copyable_bytes()
+            if let Some(copied) = copyable_bytes(replica)
                 && !replica.incoming.is_installing()
             {
                 let is_uncommitted = replica.save.unsaved_bytes == 0 && copied > 0;
@@ -106,41 +106,32 @@ impl SnapshotSchedule {
     }
 }
 
-impl Replica {
-    /// Estimates what a new base in the WAL would cost, in bytes. The syncs of a file count as `file_cost_bytes`.
-    pub(crate) fn rebase_bytes(&self, file_cost_bytes: u64, wal_snapshot_bytes_max: usize) -> u64 {
-        let record_cost_bytes = RESET_COST_BYTES.min(file_cost_bytes);
-        if let Some(bytes) = self.copyable_bytes() {
-            return bytes as u64 + record_cost_bytes;
-        }
-        let machine = &self.machine;
-        let bytes = if machine.has_files() { machine.unflushed_bytes() } else { machine.size_bytes() };
-        let fits_wal = self.fits_wal(bytes, wal_snapshot_bytes_max);
-        bytes + if fits_wal { record_cost_bytes } else { file_cost_bytes }
+/// Estimates what a new base in the WAL would cost, in bytes. The syncs of a file count as `file_cost_bytes`.
+pub(crate) fn rebase_bytes(replica: &Replica, file_cost_bytes: u64, wal_snapshot_bytes_max: usize) -> u64 {
+    let record_cost_bytes = RESET_COST_BYTES.min(file_cost_bytes);
+    if let Some(bytes) = copyable_bytes(replica) {
+        return bytes as u64 + record_cost_bytes;
     }
+    let machine = &replica.machine;
+    let bytes = if machine.has_files() { machine.unflushed_bytes() } else { machine.size_bytes() };
+    let fits_wal = replica.fits_wal(bytes, wal_snapshot_bytes_max);
+    bytes + if fits_wal { record_cost_bytes } else { file_cost_bytes }
+}
 
-    /// The size of the log since the last snapshot, if that log should be copied forward.
-    ///
-    /// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
-    /// so that a new one would gain nothing.
-    fn copyable_bytes(&self) -> Option<usize> {
-        if !self.can_write_reset() {
-            return None;
-        }
-        let has_applied = self.save.unsaved_bytes > 0;
-        if has_applied && self.save.is_copied {
-            return None;
-        }
-        let bytes_max = if has_applied { RESET_BYTES_MAX } else { usize::MAX };
-        self.log_bytes_after(self.base.flushed, bytes_max)
+/// The size of the log since the last snapshot, if that log should be copied forward.
+///
+/// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
+/// so that a new one would gain nothing.
+fn copyable_bytes(replica: &Replica) -> Option<usize> {
+    if !replica.can_write_reset() {
+        return None;
     }
-
-    /// The size of the log after `mark`. It is `None` if that exceeds `bytes_max`, or if the shard is busy and has
-    /// dropped a part of this log from memory.
-    pub(super) fn log_bytes_after(&self, mark: Mark, bytes_max: usize) -> Option<usize> {
-        let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
-        self.raft.slice(mark.index + 1..self.raft.last_mark().index + 1).ok()?.try_fold(0, add)
+    let has_applied = replica.save.unsaved_bytes > 0;
+    if has_applied && replica.save.is_copied {
+        return None;
     }
+    let bytes_max = if has_applied { RESET_BYTES_MAX } else { usize::MAX };
+    replica.log_bytes_after(replica.base.flushed, bytes_max)
 }
 
 impl LogBudget {

@@ -6,45 +6,24 @@
 //!
 //! A shard receives one snapshot at a time, and a core at most [`INCOMING_MAX`].
 
-use super::download::{Download, DownloadEnd, Received};
-use super::sender::ChunkId;
-use super::{ChunkPosition, with_outgoing};
+use super::saved::maybe_reset_after_snapshot;
+use super::with_outgoing;
 use crate::activity::ActivityKind;
-use crate::group::Replica;
-use crate::ids::NodeId;
 use crate::machine::JobDone;
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::output::{DumpSave, LogWrite};
-use crate::peer::PeerMessage;
+use crate::peer::{ChunkPosition, PeerMessage};
+use crate::replica::Replica;
+use crate::snapshot_state::{ChunkId, Download, DownloadEnd, IncomingState, Offer, Received};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
-use floe_raft::{
-    Body, LeaderStamp, Mark, Message, Nanos, ReplicaId, SnapshotInstall, Term, WriteId, if_planted,
-};
-use std::num::NonZeroU64;
+use floe_raft::{Body, LeaderStamp, Message, Nanos, ReplicaId, SnapshotInstall, WriteId, if_planted};
 
 /// The most snapshots that one core receives at a time.
 const INCOMING_MAX: usize = 2;
 /// The window grows by one pull for each such interval of round-trip time. That sustains 40 MiB/s with the default
 /// chunk size.
 const ROUND_TRIP_NS_PER_PULL: Nanos = 25_000_000;
-
-/// A leader's offer of a snapshot.
-#[derive(Clone, Copy)]
-pub(super) struct Offer {
-    pub(super) from: ReplicaId,
-    pub(super) term: Term,
-    /// The leader's number for the snapshot.
-    pub(super) generation: u64,
-    pub(super) mark: Mark,
-    pub(super) len: u64,
-    /// The round-trip time to the leader, as this core has measured it.
-    pub(super) round_trip_ns: Nanos,
-    /// The leader's node. This and the next two fields are only for the log output.
-    pub(super) node: NodeId,
-    pub(super) arrived_at: Nanos,
-    pub(super) received_bytes: u64,
-}
 
 impl Offer {
     fn report_failure(self, follower: &Replica, reason: &'static str, outbox: &mut TurnOutbox) {
@@ -63,63 +42,10 @@ impl Offer {
     }
 }
 
-/// The snapshot that one replica is receiving from its leader, if any.
-#[derive(Default)]
-pub(crate) struct Incoming(Option<Box<(Offer, IncomingState)>>);
-
-/// The state of an incoming snapshot. `generation` is the number under which this replica saves it.
-enum IncomingState {
-    /// Chunks are arriving.
-    Pulling(Box<Download>),
-    /// The snapshot is complete. Once its file `is_saved`, Raft has been told about it.
-    Received { generation: u64, snapshot: Box<Received>, is_saved: bool },
-    /// The snapshot has replaced the state. The `write` that commits this is not durable yet.
-    Installing { generation: u64, write: WriteId, len: Option<NonZeroU64>, descriptor: Bytes },
-}
-
-impl Incoming {
-    pub(crate) fn is_idle(&self) -> bool {
-        self.0.is_none()
-    }
-
-    pub(crate) fn is_receiving(&self) -> bool {
-        !self.is_idle() && !self.is_installing()
-    }
-
-    pub(crate) fn is_installing(&self) -> bool {
-        matches!(self.0.as_deref(), Some((_, IncomingState::Installing { .. })))
-    }
-
-    pub(crate) fn is_committed_by(&self, durable: WriteId) -> bool {
-        matches!(self.0.as_deref(), Some((_, IncomingState::Installing { write, .. })) if *write <= durable)
-    }
-
-    /// Whether the snapshot has been assigned a local generation, because it is being saved or has been.
-    pub(super) fn has_generation(&self) -> bool {
-        matches!(
-            self.0.as_deref(),
-            Some((_, IncomingState::Received { .. } | IncomingState::Installing { .. }))
-        )
-    }
-
-    fn download(&mut self) -> Option<(Offer, &mut Download)> {
-        let (offer, IncomingState::Pulling(download)) = self.0.as_deref_mut()? else { return None };
-        Some((*offer, download))
-    }
-
-    /// Whether a new offer replaces the current transfer. A repeated offer that crossed the first pull on the wire
-    /// does not.
-    fn is_replaced_by(&self, new: Offer) -> bool {
-        let Some((old, IncomingState::Pulling(download))) = self.0.as_deref() else { return self.is_idle() };
-        let key = |offer: &Offer| (offer.from, offer.term, offer.generation);
-        new.term >= old.term && (download.has_begun() || key(old) != key(&new))
-    }
-}
-
 /// Receives snapshots for the replicas of one core.
 pub(crate) struct SnapshotReceiver {
     chunk_bytes: u64,
-    /// The number of replicas that [are receiving](Incoming::is_receiving).
+    /// The number of replicas that [are receiving](crate::snapshot_state::Incoming::is_receiving).
     incoming: usize,
 }
 
@@ -364,7 +290,7 @@ pub(crate) fn finish_install(slot: usize, table: &mut ReplicaTable, outbox: &mut
     replica.raft.snapshot_installed(offer.mark);
     let previous_generation = replica.set_base(generation, offer.mark, descriptor, len);
     replica.machine.installed();
-    replica.maybe_reset_after_snapshot();
+    maybe_reset_after_snapshot(replica);
     if previous_generation > 0 {
         with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.release(previous_generation, leader));
     }

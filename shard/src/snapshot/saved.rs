@@ -1,8 +1,9 @@
 //! Handles a snapshot of the replica's own state after it has been saved.
 //!
 //! A `TruncatePrefix` record makes the snapshot the shard's base, and the in-memory log is dropped as far as no
-//! follower needs it. A snapshot without a file becomes the base through a `Reset` that contains it (`in_wal.rs`).
-//! The previous snapshot is removed once that record is durable and it is no longer being sent.
+//! follower needs it. A snapshot without a file becomes the base through a `Reset` that contains it
+//! (`replica/wal_snapshot.rs`). The previous snapshot is removed once that record is durable and it is no longer being
+//! sent.
 //!
 //! No record ever refers to a snapshot that was made only for followers. It is removed when the last of them has
 //! it, and is not kept across a restart.
@@ -10,11 +11,12 @@
 //! Invariant: if a leader's snapshot has replaced the state in the meantime, the saved snapshot is removed and no
 //! record refers to it.
 
-use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, SnapshotKind, SnapshotSchedule};
-use super::sender::{self, Outgoing, Sendable, Transfer, with_outgoing};
-use crate::group::{OnDurable, Replica};
+use super::schedule::{RETRY_AFTER_NS, SnapshotSchedule};
+use super::sender::{self, with_outgoing};
 use crate::outbox::TurnOutbox;
 use crate::output::LogWrite;
+use crate::replica::{OnDurable, Replica};
+use crate::snapshot_state::{Outgoing, SavingSnapshot, Sendable, SnapshotKind, Transfer};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
 use std::num::NonZeroU64;
@@ -71,8 +73,8 @@ impl SnapshotSchedule {
                 self.request(slot, table);
             }
         } else {
-            replica.make_base(*saved, result);
-            replica.maybe_reset_after_snapshot();
+            make_base(replica, *saved, result);
+            maybe_reset_after_snapshot(replica);
             super::log_truncation::maybe_compact(replica, Some(config.log_bytes_max));
             with_outgoing(slot, table, outbox, Outgoing::offer_base);
         }
@@ -83,50 +85,48 @@ impl SnapshotSchedule {
     }
 }
 
-impl Replica {
-    /// Rewrites the replica's durable state on top of its new base, if an old WAL segment was waiting for that.
-    pub(super) fn maybe_reset_after_snapshot(&mut self) {
-        if std::mem::take(&mut self.save.reset_after) {
-            self.write_reset(None);
-        }
+/// Rewrites the replica's durable state on top of its new base, if an old WAL segment was waiting for that.
+pub(super) fn maybe_reset_after_snapshot(replica: &mut Replica) {
+    if std::mem::take(&mut replica.save.reset_after) {
+        replica.write_reset(None);
     }
+}
 
-    /// Makes a snapshot the shard's base, and queues the WAL record that says so.
-    fn make_base(&mut self, saving: SavingSnapshot, saved: SavedSnapshot) {
-        let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saving;
-        let len = match saved {
-            SavedSnapshot::File(len) if kind == SnapshotKind::WholeState => NonZeroU64::new(len),
-            _ => None,
-        };
-        let had_file = self.base.generation > 0 && !self.save.is_in_wal;
-        let previous_generation = self.set_base(generation, mark, descriptor, len);
-        self.save.unsaved_bytes -= covered_bytes;
-        self.save.is_copied = false;
+/// Makes a snapshot the shard's base, and queues the WAL record that says so.
+fn make_base(replica: &mut Replica, saving: SavingSnapshot, saved: SavedSnapshot) {
+    let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saving;
+    let len = match saved {
+        SavedSnapshot::File(len) if kind == SnapshotKind::WholeState => NonZeroU64::new(len),
+        _ => None,
+    };
+    let had_file = replica.base.generation > 0 && !replica.save.is_in_wal;
+    let previous_generation = replica.set_base(generation, mark, descriptor, len);
+    replica.save.unsaved_bytes -= covered_bytes;
+    replica.save.is_copied = false;
 
-        let is_first = std::mem::take(&mut self.work.awaits_first_snapshot);
-        let on_durable = if is_first {
-            Some(OnDurable::Boot)
-        } else {
-            had_file.then_some(OnDurable::Remove(previous_generation))
-        };
-        match saved {
-            SavedSnapshot::ForWal(snapshot) => {
-                self.save.reset_after = false;
-                self.set_wal_snapshot(Some(snapshot));
-                self.write_reset(on_durable);
-                self.drop_wal_snapshot();
-            }
-            // A split child has no record in the WAL yet, so it needs a complete one.
-            SavedSnapshot::File(_) if is_first => self.write_reset(on_durable),
-            SavedSnapshot::File(_) => {
-                let record = LogWrite::TruncatePrefix {
-                    shard: self.shard,
-                    replica: self.id,
-                    flushed: mark,
-                    generation,
-                };
-                self.write_own(record, on_durable);
-            }
+    let is_first = std::mem::take(&mut replica.work.awaits_first_snapshot);
+    let on_durable = if is_first {
+        Some(OnDurable::Boot)
+    } else {
+        had_file.then_some(OnDurable::Remove(previous_generation))
+    };
+    match saved {
+        SavedSnapshot::ForWal(snapshot) => {
+            replica.save.reset_after = false;
+            replica.set_wal_snapshot(Some(snapshot));
+            replica.write_reset(on_durable);
+            replica.drop_wal_snapshot();
+        }
+        // A split child has no record in the WAL yet, so it needs a complete one.
+        SavedSnapshot::File(_) if is_first => replica.write_reset(on_durable),
+        SavedSnapshot::File(_) => {
+            let record = LogWrite::TruncatePrefix {
+                shard: replica.shard,
+                replica: replica.id,
+                flushed: mark,
+                generation,
+            };
+            replica.write_own(record, on_durable);
         }
     }
 }

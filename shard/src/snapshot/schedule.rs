@@ -25,18 +25,18 @@
 //! A shard that is saved only because it pins an old WAL segment may take a *checkpoint* instead of flushing. The
 //! snapshot itself then contains the little data that the files lack.
 
-use super::file::SnapshotFile;
-use super::file_reads::Manifest;
-use super::sender::{self, Transfer};
+use super::sender;
 use crate::config::ShardConfig;
-use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead, Export};
 use crate::outbox::TurnOutbox;
 use crate::output::{DumpSave, Output};
+use crate::replica::Replica;
+use crate::snapshot_file::SnapshotFile;
+use crate::snapshot_state::{Manifest, SavingSnapshot, SnapshotKind, Transfer};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
-use floe_raft::{Mark, Nanos, ReplicaId, if_planted};
+use floe_raft::{Nanos, ReplicaId, if_planted};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -65,18 +65,6 @@ const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
 /// This many steps of the golden ratio add up to about a third, which spreads the three replicas of a shard as far
 /// apart as possible.
 const REPLICA_STRIDE: u64 = 7;
-
-/// What a snapshot holds, and for whom it is made.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SnapshotKind {
-    /// The whole state of a machine without files. The WAL refers to it, and it can be sent to followers.
-    WholeState,
-    /// References to the files that a machine has flushed its state into. The WAL refers to it.
-    FileNames,
-    /// The whole state or the manifest of a machine with files, or the state before an unfinished split. It is only
-    /// for followers, and the WAL never refers to it.
-    ForFollower,
-}
 
 /// Why a snapshot is wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,69 +107,6 @@ impl SnapshotQueue {
         );
         Some(slot)
     }
-}
-
-/// The state of a replica's own snapshots.
-#[derive(Default)]
-pub(crate) struct SaveState {
-    /// The bytes of the entries that were applied since the last snapshot.
-    pub(crate) unsaved_bytes: usize,
-    /// The bytes that are counted for this replica in the core's budget (see `log_budget.rs`).
-    pub(super) log_bytes_counted: usize,
-    pub(super) saving: Option<Box<SavingSnapshot>>,
-    /// The replica is in the `for_log` queue.
-    is_queued: bool,
-    /// The replica is in the `for_followers` queue.
-    is_queued_for_follower: bool,
-    /// After a failure, no snapshot is started before this time.
-    pub(super) not_before: Nanos,
-    /// After the next snapshot, the replica must be rewritten with a `Reset`, so that old WAL segments can be
-    /// freed.
-    pub(super) reset_after: bool,
-    /// The log since the last snapshot has been copied forward once. If it pins the WAL again, the shard is saved.
-    pub(super) is_copied: bool,
-    /// The base's snapshot is in the WAL and has no file (see `in_wal.rs`).
-    pub(super) is_in_wal: bool,
-    /// A snapshot was requested for a reason other than WAL space since the last one began, so a checkpoint is not
-    /// enough.
-    needs_flush: bool,
-}
-
-impl SaveState {
-    /// Resets the counters after a leader's snapshot, which is already saved, has replaced the state.
-    pub(crate) fn on_restored(&mut self) {
-        self.unsaved_bytes = 0;
-        self.is_copied = false;
-    }
-
-    /// Whether the replica is saving a snapshot of its own state under this number.
-    pub(crate) fn is_saving(&self, generation: u64) -> bool {
-        self.saving.as_ref().is_some_and(|saving| saving.generation == generation)
-    }
-
-    /// Whether a snapshot is being saved or is queued.
-    pub(crate) fn is_in_progress(&self) -> bool {
-        self.is_queued || self.saving.is_some()
-    }
-
-    pub(crate) fn may_queue(&self, now: Nanos) -> bool {
-        !self.is_in_progress() && self.not_before <= now
-    }
-}
-
-/// A snapshot that is being saved.
-pub(super) struct SavingSnapshot {
-    pub(super) generation: u64,
-    pub(super) mark: Mark,
-    pub(super) descriptor: Bytes,
-    /// The part of `unsaved_bytes` that the snapshot covers.
-    pub(super) covered_bytes: usize,
-    pub(super) kind: SnapshotKind,
-    /// It is expected to fit into the WAL (see `in_wal.rs`).
-    pub(super) is_for_wal: bool,
-    is_checkpoint: bool,
-    /// The files, if the snapshot is their manifest.
-    pub(super) export: Option<Arc<dyn Export>>,
 }
 
 /// Decides which replicas of a core are saved, and when.
@@ -260,7 +185,7 @@ impl SnapshotSchedule {
 
     /// Queues a shard for which a follower needs a new snapshot.
     pub(super) fn request_for_follower(&mut self, slot: usize, table: &mut ReplicaTable) {
-        if !table[slot].needs_separate_follower_snapshot() {
+        if !needs_separate_follower_snapshot(&table[slot]) {
             self.request(slot, table);
         } else if !std::mem::replace(&mut table[slot].save.is_queued_for_follower, true) {
             self.for_followers.push(slot, false);
@@ -278,7 +203,7 @@ impl SnapshotSchedule {
         }
 
         let is_eligible = |replica: &Replica| {
-            replica.is_participating() && replica.may_change_base() && replica.save.may_queue(table.now())
+            replica.is_participating() && may_change_base(replica) && replica.save.may_queue(table.now())
         };
         let mut sum = 0;
         let mut largest = BinaryHeap::with_capacity(picks + 1);
@@ -326,7 +251,7 @@ impl SnapshotSchedule {
         let Some(from) = self.deleted_check_from else { return };
         let due = table.range(from..).take(DELETED_CHECKS_MAX).filter(|(_, replica)| {
             replica.save.not_before <= now
-                && (replica.machine.is_mostly_deleted() || replica.has_mostly_deleted_snapshot())
+                && (replica.machine.is_mostly_deleted() || has_mostly_deleted_snapshot(replica))
         });
         self.deleted_check_from =
             table.range(from..).nth(DELETED_CHECKS_MAX).map(|(_, replica)| replica.shard);
@@ -360,7 +285,7 @@ impl SnapshotSchedule {
                 table[slot].work.outgoing.awaits_snapshot()
             } else {
                 table[slot].save.is_queued = false;
-                table[slot].may_change_base()
+                may_change_base(&table[slot])
             };
 
             let now = table.now();
@@ -371,7 +296,7 @@ impl SnapshotSchedule {
                 continue;
             }
 
-            if replica.may_snapshot()
+            if may_snapshot(replica)
                 && is_wanted
                 && let Some(save) = self.start(now, replica, is_for_follower, outbox)
             {
@@ -413,7 +338,7 @@ impl SnapshotSchedule {
             "{}: a snapshot would overtake the one received",
             replica.shard
         );
-        let kind = if for_follower && replica.needs_separate_follower_snapshot() {
+        let kind = if for_follower && needs_separate_follower_snapshot(replica) {
             SnapshotKind::ForFollower
         } else if replica.machine.has_files() {
             SnapshotKind::FileNames
@@ -432,7 +357,7 @@ impl SnapshotSchedule {
             return None;
         }
 
-        let save = replica.start_snapshot(kind, export, self.wal_snapshot_bytes_max);
+        let save = start_snapshot(replica, kind, export, self.wal_snapshot_bytes_max);
         if let Some(saving) = &replica.save.saving {
             *self.in_progress(saving) += 1;
         } else {
@@ -462,114 +387,113 @@ impl SnapshotSchedule {
     }
 }
 
-impl Replica {
-    /// Whether followers need a different snapshot than the one that the WAL would refer to.
-    fn needs_separate_follower_snapshot(&self) -> bool {
-        self.machine.has_files() || self.work.splitting.is_some()
+/// Whether followers need a different snapshot than the one that the WAL would refer to.
+fn needs_separate_follower_snapshot(replica: &Replica) -> bool {
+    replica.machine.has_files() || replica.work.splitting.is_some()
+}
+
+/// Whether a snapshot may start. It may not once an incoming snapshot has a generation, because that one must
+/// stay the newest.
+fn may_snapshot(replica: &Replica) -> bool {
+    replica.is_participating()
+        && !replica.incoming.has_generation()
+        && replica.applied.index > 0
+        // A state that was lost at startup is empty, and must not replace the files on the disk. Such a replica
+        // has applied nothing, and can still write a `Reset`.
+        && (!replica.is_lost() || replica.save.unsaved_bytes > 0 || !replica.can_write_reset())
+}
+
+/// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
+/// child's replicas, so it must not be truncated.
+fn may_change_base(replica: &Replica) -> bool {
+    if_planted!(Planted::DumpBeforeSplitEnds if replica.work.splitting.is_some() => return true);
+    replica.work.splitting.is_none()
+}
+
+/// Whether most of the data in the replica's snapshot has been deleted since.
+fn has_mostly_deleted_snapshot(replica: &Replica) -> bool {
+    let bytes_min = (replica.machine.size_bytes() + replica.system.sessions.memory_bytes() as u64) * 2
+        + SNAPSHOT_SHRINKS_MIN;
+    replica.base.snapshot_len.is_some_and(|len| len.get() > bytes_min)
+}
+
+/// Captures the state for a snapshot. Returns `None` if the flush is postponed.
+fn start_snapshot(
+    replica: &mut Replica,
+    kind: SnapshotKind,
+    export: Option<Arc<dyn Export>>,
+    wal_snapshot_bytes_max: usize,
+) -> Option<DumpSave> {
+    let mut mark = replica.applied;
+    if_planted!(Planted::DumpMarkTooOld => mark = super::planted::older_mark(replica));
+    let membership = replica.raft.membership_at(replica.applied.index).clone();
+    assert!(
+        membership == replica.descriptor.membership(),
+        "{}: {membership:?} at {}, but the descriptor says {:?}",
+        replica.shard,
+        replica.applied,
+        replica.descriptor
+    );
+
+    // During an unfinished split a follower gets the state before it, so that it applies the split and creates
+    // the child.
+    let mut before_split = match &replica.work.splitting {
+        Some(splitting) if kind == SnapshotKind::ForFollower => Some(&splitting.before),
+        _ => None,
+    };
+    if_planted!(Planted::DumpSkipsSplit if before_split.is_some() => before_split = None);
+    let (mark, descriptor, system) = match before_split {
+        Some(before_split) => (before_split.mark, &before_split.descriptor, &before_split.system),
+        None => (mark, &replica.descriptor, &*replica.system),
+    };
+    let mut system = system.encode();
+    if_planted!(Planted::ResultsNotDumped => system = Bytes::new());
+    let head = DumpHead::at(mark, descriptor);
+
+    let (body, is_checkpoint): (Box<dyn Dump>, bool) = if let Some(before_split) = before_split {
+        (before_split.machine.lock().expect("only its core uses it").dump(), false)
+    } else if kind == SnapshotKind::FileNames {
+        flush(replica, &head, &system)?
+    } else if let Some(export) = &export {
+        (Box::new(Manifest(Arc::clone(export))), false)
+    } else {
+        (replica.machine.dump(), false)
+    };
+
+    let rows_bytes = if is_checkpoint { replica.machine.unflushed_bytes() } else { 0 };
+    let is_for_wal = kind == SnapshotKind::FileNames && replica.fits_wal(rows_bytes, wal_snapshot_bytes_max);
+    let generation = replica.base.take_generation();
+    let data = Box::new(SnapshotFile::new(&head, &system, body));
+    let descriptor = head.descriptor.encode();
+    let covered_bytes = replica.save.unsaved_bytes;
+    let saving = SavingSnapshot {
+        generation,
+        mark,
+        descriptor,
+        covered_bytes,
+        kind,
+        is_for_wal,
+        is_checkpoint,
+        export,
+    };
+    replica.save.saving = Some(Box::new(saving));
+    let is_long = kind == SnapshotKind::ForFollower;
+    Some(DumpSave { shard: replica.shard, replica: replica.id, generation, data, is_long })
+}
+
+/// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise. Also returns whether
+/// it took a checkpoint.
+fn flush(replica: &mut Replica, head: &DumpHead, system: &Bytes) -> Option<(Box<dyn Dump>, bool)> {
+    if replica.work.participant.blocks_flush() {
+        return None;
     }
-
-    /// Whether a snapshot may start. It may not once an incoming snapshot has a generation, because that one must
-    /// stay the newest.
-    fn may_snapshot(&self) -> bool {
-        self.is_participating()
-            && !self.incoming.has_generation()
-            && self.applied.index > 0
-            // A state that was lost at startup is empty, and must not replace the files on the disk. Such a replica
-            // has applied nothing, and can still write a `Reset`.
-            && (!self.is_lost() || self.save.unsaved_bytes > 0 || !self.can_write_reset())
-    }
-
-    /// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
-    /// child's replicas, so it must not be truncated.
-    fn may_change_base(&self) -> bool {
-        if_planted!(Planted::DumpBeforeSplitEnds if self.work.splitting.is_some() => return true);
-        self.work.splitting.is_none()
-    }
-
-    /// Whether most of the data in the replica's snapshot has been deleted since.
-    fn has_mostly_deleted_snapshot(&self) -> bool {
-        let bytes_min = (self.machine.size_bytes() + self.system.sessions.memory_bytes() as u64) * 2
-            + SNAPSHOT_SHRINKS_MIN;
-        self.base.snapshot_len.is_some_and(|len| len.get() > bytes_min)
-    }
-
-    /// Captures the state for a snapshot. Returns `None` if the flush is postponed.
-    fn start_snapshot(
-        &mut self,
-        kind: SnapshotKind,
-        export: Option<Arc<dyn Export>>,
-        wal_snapshot_bytes_max: usize,
-    ) -> Option<DumpSave> {
-        let mut mark = self.applied;
-        if_planted!(Planted::DumpMarkTooOld => mark = crate::planted::older_mark(self));
-        let membership = self.raft.membership_at(self.applied.index).clone();
-        assert!(
-            membership == self.descriptor.membership(),
-            "{}: {membership:?} at {}, but the descriptor says {:?}",
-            self.shard,
-            self.applied,
-            self.descriptor
-        );
-
-        // During an unfinished split a follower gets the state before it, so that it applies the split and creates
-        // the child.
-        let mut before_split = match &self.work.splitting {
-            Some(splitting) if kind == SnapshotKind::ForFollower => Some(&splitting.before),
-            _ => None,
-        };
-        if_planted!(Planted::DumpSkipsSplit if before_split.is_some() => before_split = None);
-        let (mark, descriptor, system) = match before_split {
-            Some(before_split) => (before_split.mark, &before_split.descriptor, &before_split.system),
-            None => (mark, &self.descriptor, &*self.system),
-        };
-        let mut system = system.encode();
-        if_planted!(Planted::ResultsNotDumped => system = Bytes::new());
-        let head = DumpHead::at(mark, descriptor);
-
-        let (body, is_checkpoint): (Box<dyn Dump>, bool) = if let Some(before_split) = before_split {
-            (before_split.machine.lock().expect("only its core uses it").dump(), false)
-        } else if kind == SnapshotKind::FileNames {
-            self.flush(&head, &system)?
-        } else if let Some(export) = &export {
-            (Box::new(Manifest(Arc::clone(export))), false)
-        } else {
-            (self.machine.dump(), false)
-        };
-
-        let rows_bytes = if is_checkpoint { self.machine.unflushed_bytes() } else { 0 };
-        let is_for_wal = kind == SnapshotKind::FileNames && self.fits_wal(rows_bytes, wal_snapshot_bytes_max);
-        let generation = self.base.take_generation();
-        let data = Box::new(SnapshotFile::new(&head, &system, body));
-        let descriptor = head.descriptor.encode();
-        let covered_bytes = self.save.unsaved_bytes;
-        let saving = SavingSnapshot {
-            generation,
-            mark,
-            descriptor,
-            covered_bytes,
-            kind,
-            is_for_wal,
-            is_checkpoint,
-            export,
-        };
-        self.save.saving = Some(Box::new(saving));
-        let is_long = kind == SnapshotKind::ForFollower;
-        Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })
-    }
-
-    /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise. Also returns whether
-    /// it took a checkpoint.
-    fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<(Box<dyn Dump>, bool)> {
-        if self.work.participant.blocks_flush() {
-            return None;
-        }
-        let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.awaits_first_snapshot;
-        let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
-        let is_checkpoint = checkpoint.is_some();
-        let body = checkpoint.or_else(|| self.machine.flush_with(head, system.clone()))?;
-        self.save.needs_flush = false;
-        Some((body, is_checkpoint))
-    }
+    let is_enough =
+        replica.save.reset_after && !replica.save.needs_flush && !replica.work.awaits_first_snapshot;
+    let checkpoint = if is_enough { replica.machine.checkpoint(head) } else { None };
+    let is_checkpoint = checkpoint.is_some();
+    let body = checkpoint.or_else(|| replica.machine.flush_with(head, system.clone()))?;
+    replica.save.needs_flush = false;
+    Some((body, is_checkpoint))
 }
 
 /// Scales a threshold by a factor between 1 and 2. Steps of the golden ratio spread consecutive ids evenly over

@@ -15,17 +15,16 @@
 //! The parent's replica may still apply the split after the empty voter was created. Its half is then a *spare*. It
 //! is kept until a leader has sent the voter a snapshot, because it may be the last copy that a recovery can find.
 
-use std::collections::BTreeSet;
-
-use floe_raft::{Index, if_planted};
-
-use super::parent::SavedState;
+use super::parent::saved_part;
 use super::{SplitEvent, Splits};
 use crate::descriptor::Descriptor;
-use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::ownership::{Ownership, Service};
+use crate::replica::Replica;
+use crate::split_state::SavedState;
 use crate::table::ReplicaTable;
+use floe_raft::{Index, if_planted};
+use std::collections::BTreeSet;
 
 /// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
 /// heartbeats.
@@ -66,7 +65,7 @@ impl Splits {
         let shard = child.shard();
         let mut state = child.state;
         self.unfinished_children.insert(shard, (child.parent, state.mark.index));
-        if_planted!(Planted::HalfReplacesReplica => state = crate::planted::replace(state, table)?);
+        if_planted!(Planted::HalfReplacesReplica => state = super::planted::replace(state, table)?);
         let mut destroyed = had_replica.then_some(Index::MAX);
         if_planted!(Planted::HalfIgnoresTombstone if had_replica => destroyed = None);
         // The child may exist already, because a restart has replayed the split or because the voter was created
@@ -78,7 +77,7 @@ impl Splits {
             self.on_progress(shard, applied);
             return None;
         }
-        if_planted!(Planted::VersionsBeginAnew => state.mark = crate::FOUNDED_AT);
+        if_planted!(Planted::VersionsBeginAnew => state.mark = crate::replica::FOUNDED_AT);
         if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
         Some((state, if child.is_heir { EARLY_CAMPAIGNS_MAX } else { 0 }))
     }
@@ -102,7 +101,7 @@ impl Splits {
                 SavedState::cut(&**machine, &spare.system, spare.mark, (part, held(spare.system.ownership)))
             }
             None if replica.has_state() && replica.descriptor.range.covers(&part.range) => {
-                SavedState::of(replica, replica.applied, (part, held(replica.system.ownership)))
+                saved_part(replica, replica.applied, (part, held(replica.system.ownership)))
             }
             _ => None,
         };

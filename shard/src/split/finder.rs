@@ -13,20 +13,18 @@
 //! every boundary.
 
 use super::SampledRequest;
-use crate::job::job;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-use bytes::Bytes;
-use floe_raft::Nanos;
-
+use crate::command::transaction::{STEP_VERSION, TransactionStep};
 use crate::command::{CommandHead, split_head};
 use crate::descriptor::KeyRange;
-use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::job::job;
 use crate::machine::Rows;
 use crate::outbox::{TurnOutbox, Waiter};
+use crate::replica::Replica;
 use crate::table::ReplicaTable;
-use crate::transaction::{STEP_VERSION, TransactionStep};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of samples that are kept from the start of a window. As many are kept from its end.
 const SAMPLES_KEPT: usize = 64;

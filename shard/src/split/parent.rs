@@ -7,68 +7,15 @@
 //! not truncate its log with a snapshot from after the split. A follower that needs a snapshot gets the state from
 //! just before the split, and then applies the `Split` itself.
 
-use std::sync::Mutex;
-
-use floe_raft::{Entry, Mark, if_planted};
-
-use super::order::{Split, is_split_entry};
 use super::{Half, SplitEvent, Splits};
 use crate::activity::ActivityKind;
 use crate::descriptor::Descriptor;
-use crate::group::Replica;
-use crate::group::SystemState;
-use crate::ids::ShardId;
-use crate::machine::StateMachine;
 use crate::outbox::TurnOutbox;
 use crate::ownership::Ownership;
-
-/// A shard's state at one log entry, detached from any replica.
-pub(crate) struct SavedState {
-    pub(crate) mark: Mark,
-    pub(crate) descriptor: Descriptor,
-    /// The mutex only serves to make this `Sync`, which everything in a replica's `Work` has to be.
-    pub(crate) machine: Mutex<Box<dyn StateMachine>>,
-    pub(crate) system: SystemState,
-}
-
-/// The splits that a replica has applied but not finished. A replica that is catching up may have several.
-pub(crate) struct Splitting {
-    children: Vec<ShardId>,
-    /// The state just before the latest split, for followers. The earlier splits had finished on the node that
-    /// proposed it.
-    pub(crate) before: SavedState,
-}
-
-impl SavedState {
-    /// Copies the part of a replica's state that the descriptor covers. Returns `None` if its machine cannot split.
-    pub(super) fn of(replica: &Replica, mark: Mark, part: (Descriptor, Ownership)) -> Option<Self> {
-        let mut state = Self::cut(&*replica.machine, &replica.system, mark, part)?;
-        let is_child = state.descriptor.shard != replica.shard;
-        if_planted!(Bug::LocksNotInherited if is_child => state.system.locks = <_>::default());
-        Some(state)
-    }
-
-    pub(super) fn cut(
-        machine: &dyn StateMachine,
-        system: &SystemState,
-        mark: Mark,
-        (descriptor, ownership): (Descriptor, Ownership),
-    ) -> Option<Self> {
-        let machine = Mutex::new(machine.split(descriptor.shard, &descriptor.range)?);
-        let mut system = system.clone();
-        system.narrow(&descriptor.range, ownership);
-        Some(Self { mark, descriptor, machine, system })
-    }
-}
-
-impl Splitting {
-    /// Records that the split that created `child` has finished on this node. Returns whether no unfinished split
-    /// remains.
-    pub(crate) fn finish(&mut self, child: ShardId) -> bool {
-        self.children.retain(|&other| other != child);
-        self.children.is_empty()
-    }
-}
+use crate::replica::Replica;
+use crate::split_entry::{Split, is_split_entry};
+use crate::split_state::{SavedState, Splitting};
+use floe_raft::{Entry, Mark, if_planted};
 
 impl Splits {
     /// Applies the entry if it is a `Preflush` or a `Split`. Returns false if the replica could not, and has
@@ -135,8 +82,8 @@ impl Splits {
     /// Creates one child. Returns `None` if the machine cannot split.
     fn split_off(&mut self, replica: &mut Replica, at: Mark, child: (Descriptor, Ownership)) -> Option<()> {
         let whole = (replica.descriptor.clone(), replica.system.ownership);
-        let before = SavedState::of(replica, replica.applied, whole)?;
-        let state = SavedState::of(replica, at, child)?;
+        let before = saved_part(replica, replica.applied, whole)?;
+        let state = saved_part(replica, at, child)?;
         debug_assert!(
             replica.descriptor.range.covers(&state.descriptor.range),
             "the child {:?} has keys that {:?} does not own",
@@ -157,4 +104,12 @@ impl Splits {
         }
         Some(())
     }
+}
+
+/// Copies the part of a replica's state that the descriptor covers. Returns `None` if its machine cannot split.
+pub(super) fn saved_part(replica: &Replica, mark: Mark, part: (Descriptor, Ownership)) -> Option<SavedState> {
+    let mut state = SavedState::cut(&*replica.machine, &replica.system, mark, part)?;
+    let is_child = state.descriptor.shard != replica.shard;
+    if_planted!(Bug::LocksNotInherited if is_child => state.system.locks = <_>::default());
+    Some(state)
 }

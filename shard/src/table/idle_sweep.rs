@@ -3,7 +3,7 @@
 //! With thousands of shards, a replica often becomes idle between two writes. If it freed its buffers right away,
 //! the next write would only allocate them again.
 
-use crate::group::Replica;
+use crate::replica::Replica;
 use floe_raft::Nanos;
 use std::collections::VecDeque;
 

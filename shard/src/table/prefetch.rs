@@ -9,8 +9,8 @@
 //! step prefetches the state machine only if it may have something to apply.
 
 use super::ReplicaTable;
-use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::replica::Replica;
 use crate::sink::Sink;
 use floe_raft::{prefetch, prefetch_front};
 

@@ -13,26 +13,29 @@
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
-use super::archived::Payload;
 use super::evaluate::{Computed, Evaluation, NoOpPolicy, combine_mutations, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
-use super::lock_monitor::TIMEOUT_MIN_NS;
-use super::lock_table::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
-use super::part::{ArchivedPart, Change, Part, check_limits};
-use super::request::{RecoveryKind, TransactionRecovery};
-use super::small_bytes::SmallBytes;
-use super::span::Span;
-use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION_OF_0_6, TransactionId};
 use crate::archive::owned;
-use crate::changes::{record_write, separate_range_deletes};
+use crate::command::changes::separate_range_deletes;
+use crate::command::transaction::{
+    ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload, STEP_VERSION_OF_0_6, SmallBytes,
+    Span, TransactionId, check_limits,
+};
 use crate::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::descriptor::KeyRange;
-use crate::group::{ApplyOutcome, ReplicaContext};
 use crate::job::{JobResult, job};
+use crate::leader_request::{RecoveryKind, TransactionRecovery};
+use crate::locks::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use crate::machine::{CommandResult, Job};
 use crate::outbox::Event;
+use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, BusyReason, Refusal};
-use floe_raft::{Mark, if_planted};
+use crate::system_state::record_write;
+use floe_raft::{Mark, Nanos, if_planted};
+
+/// How long a [`TransactionRecovery`] may take before it is repeated. The time grows with the age of the part or
+/// record, between these bounds.
+pub(crate) const TIMEOUT_MIN_NS: Nanos = 1_000_000_000;
 
 /// The background job that evaluates an entry's conditions.
 pub(super) struct PendingEvaluation {
@@ -481,7 +484,7 @@ fn clip_range_deletes(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
     if !changes.iter().any(is_outside) {
         return changes;
     }
-    if_planted!(Bug::RangesClippedSingly => return crate::planted::clip_singly(changes, range));
+    if_planted!(Bug::RangesClippedSingly => return super::planted::clip_singly(changes, range));
     let (deleted, others) = separate_range_deletes(changes.iter(), |change| change.span().slices());
     let deleted = deleted.filter_map(|span| span.copied().clip(range));
     let deleted = deleted.map(|own| Change::DeleteRange(own.start.into(), own.end.into()));

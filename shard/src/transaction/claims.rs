@@ -17,10 +17,9 @@
 //!   could block keys that the client may not even read.
 //! - No operation walks a whole queue.
 
-use super::request::{READ_KEYS_MAX, Ticket};
-use super::span::{Access, Span};
-use super::span_index::AccessIndex;
-use super::step::TransactionId;
+use crate::command::transaction::{Access, Span, TransactionId};
+use crate::leader_request::{READ_KEYS_MAX, Ticket};
+use crate::locks::AccessIndex;
 use crate::request::RequestId;
 use floe_raft::{Nanos, if_planted, mix};
 use std::collections::{BTreeMap, BTreeSet};

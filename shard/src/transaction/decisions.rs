@@ -14,21 +14,16 @@
 //!
 //! - Deferred cleanups are proposed before the shard's next command, so replicas find the locks gone and check them
 //!   as usual. They are also proposed with any other proposal of the core, as soon as a request waits for one of the
-//!   parts, and after [`DEFERRED_NS_MAX`] at the latest.
+//!   parts, and after `DEFERRED_NS_MAX` at the latest.
 //! - A cleanup is answered only once it is applied, because a new leader knows nothing of this state.
 //! - Plain gets, scans and pauses wait for the entry, because they need the rows' versions.
 
-use super::lock_table::LockTable;
-use super::part::Change;
-use super::small_bytes::SmallBytes;
-use super::span::{Access, Span};
-use super::step::{Cleanup, TransactionId};
-use crate::ids::ShardId;
+use crate::command::transaction::{Access, Change, Cleanup, SmallBytes, Span, TransactionId};
+use crate::locks::LockTable;
 use crate::request::RequestId;
 use floe_raft::{Nanos, if_planted};
 use std::collections::BTreeMap;
 
-const DEFERRED_NS_MAX: Nanos = 5_000_000;
 /// A longer value is not read from a part, because it would have to be sent again as the condition of the commit.
 const VALUE_BYTES_MAX: usize = 1 << 10;
 /// A part with more writes is not read, because each get searches them all.
@@ -53,7 +48,7 @@ pub(super) enum RowSource<'a> {
 
 /// The decided parts and the deferred cleanups of one shard.
 #[derive(Default)]
-pub(super) struct Decisions {
+pub(crate) struct Decisions {
     decided: BTreeMap<TransactionId, Decision>,
     deferred: Vec<(RequestId, Cleanup)>,
 }
@@ -75,7 +70,7 @@ impl Decisions {
         self.decided.entry(id).or_insert(Decision { commits, at: now });
     }
 
-    pub(super) fn remove(&mut self, id: TransactionId) {
+    pub(crate) fn remove(&mut self, id: TransactionId) {
         self.decided.remove(&id);
     }
 
@@ -87,7 +82,7 @@ impl Decisions {
         !self.deferred.is_empty()
     }
 
-    pub(super) fn take_deferred(&mut self) -> Vec<(RequestId, Cleanup)> {
+    pub(crate) fn take_deferred(&mut self) -> Vec<(RequestId, Cleanup)> {
         std::mem::take(&mut self.deferred)
     }
 
@@ -142,43 +137,5 @@ fn source_in_part<'a>(locks: &'a LockTable, id: TransactionId, key: &[u8]) -> Ro
         }
         Some(Change::Delete(_) | Change::DeleteRange(..)) => RowSource::Part(None),
         _ => RowSource::Locked(id),
-    }
-}
-
-/// The shards of one core that have deferred cleanups.
-#[derive(Default)]
-pub(crate) struct DeferringShards {
-    shards: Vec<ShardId>,
-    due_at: Nanos,
-    /// The number of the core's proposals at the end of its last turn.
-    proposals: u64,
-}
-
-impl DeferringShards {
-    pub(super) fn add(&mut self, now: Nanos, shard: ShardId) {
-        if_planted!(Bug::CleanupNeverDue => return);
-        if self.shards.is_empty() {
-            self.due_at = now + DEFERRED_NS_MAX;
-        }
-        self.shards.push(shard);
-    }
-
-    pub(crate) fn deadline(&self) -> Nanos {
-        if self.shards.is_empty() { Nanos::MAX } else { self.due_at }
-    }
-
-    /// Whether the cleanups have waited long enough, or the next turn writes to the WAL anyway.
-    #[inline]
-    pub(crate) fn are_due(&self, now: Nanos, proposals: u64) -> bool {
-        !self.shards.is_empty() && (proposals != self.proposals || now >= self.due_at)
-    }
-
-    pub(crate) fn take(&mut self) -> Vec<ShardId> {
-        std::mem::take(&mut self.shards)
-    }
-
-    #[inline]
-    pub(crate) fn on_turn_ended(&mut self, proposals: u64) {
-        self.proposals = proposals;
     }
 }

@@ -5,14 +5,13 @@
 //! it on a view. The shard applies nothing in the meantime, so the job gets the result that the core would have
 //! got, and returns only that result instead of the rows.
 
-use super::archived::CheckRef;
-use super::mutation::{MUTATED_BYTES_MAX, Mutation};
-use super::part::{ArchivedPart, Change, Check, PART_BYTES_MAX, Part};
-use super::small_bytes::SmallBytes;
 use crate::command::parse_counter;
-use crate::group::ReplicaContext;
+use crate::command::transaction::{
+    ArchivedPart, Change, Check, CheckRef, MUTATED_BYTES_MAX, Mutation, PART_BYTES_MAX, Part, SmallBytes,
+};
 use crate::machine::{QueryResult, StateView};
 use crate::query::{Query, Versioned};
+use crate::replica_context::ReplicaContext;
 use floe_raft::if_planted;
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@
 //! Invariant: each time was read from the clock after the version's view was published. The time of the turn that
 //! applies an entry would be too early, because other threads read the previous view until that turn ends.
 
-use super::request::Page;
-use super::span::Span;
+use crate::command::transaction::Span;
+use crate::leader_request::Page;
 use crate::query::Versioned;
 use floe_raft::{Nanos, if_planted};
 

@@ -4,10 +4,9 @@
 //! it validates a range or serves a read with a ticket. The index is built lazily, and each entry is parsed at most
 //! once.
 
-use super::archived::Payload;
-use super::span::{Access, Span};
-use super::span_index::SpanIndex;
-use crate::group::ReplicaContext;
+use crate::command::transaction::{Access, Payload, Span};
+use crate::locks::SpanIndex;
+use crate::replica_context::ReplicaContext;
 use floe_raft::{EntryKind, Index};
 use std::collections::VecDeque;
 

@@ -28,24 +28,23 @@
 //!
 //! If the client of call 7 dies after step 2, its claim expires after a second.
 
-use super::archived::Payload;
 use super::claims::{ClaimPosition, Claims, ENTRY_BYTES};
 use super::decisions::Decisions;
 use super::evaluate::first_failing_check;
 use super::history::History;
 use super::inflight_writes::InflightWrites;
 use super::optimistic::OptimisticLocks;
-use super::part::{ArchivedLeaderValidatedRange, Check};
 use super::pauses::Pauses;
-use super::request::{Claim, Ticket, Token};
-use super::span::{Access, Span};
-use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION, TransactionId};
 use super::waiting::{Blocked, Blocker, Waiting};
-use crate::LeaderReply;
 use crate::archive::owned;
 use crate::command::CommandHead;
-use crate::group::ReplicaContext;
+use crate::command::transaction::{
+    Access, ArchivedLeaderValidatedRange, ArchivedTransactionStep, Check, Cleanup, Payload, STEP_VERSION,
+    Span, Token, TransactionId,
+};
+use crate::leader_request::{Claim, LeaderReply, Ticket};
 use crate::outbox::TurnOutbox;
+use crate::replica_context::ReplicaContext;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
 use floe_raft::{Nanos, Term, if_planted};
@@ -61,15 +60,15 @@ const LOCKED: Refusal = Refusal::Locked { leader: None };
 
 /// A leader's transaction state for one term and one range epoch.
 #[derive(Default)]
-pub(super) struct LeaderLocks {
+pub(crate) struct LeaderLocks {
     pub(super) term: Term,
     pub(super) range_epoch: u64,
     pub(super) optimistic: OptimisticLocks,
     pub(super) claims: Claims,
-    pub(super) waiting: Waiting,
+    pub(crate) waiting: Waiting,
     pub(super) pauses: Pauses,
     pub(super) history: History,
-    pub(super) decisions: Decisions,
+    pub(crate) decisions: Decisions,
     pub(super) inflight_writes: InflightWrites,
     /// Until when the history is worth keeping.
     keep_history_until: Nanos,
@@ -183,7 +182,7 @@ impl LeaderLocks {
     }
 
     /// Whether a request or a pause may be waiting for a deferred cleanup.
-    pub(super) fn awaits_cleanups(&self) -> bool {
+    pub(crate) fn awaits_cleanups(&self) -> bool {
         let is_awaited = |id| self.waiting.behind(Blocker::Part(id)).next().is_some();
         self.decisions.has_deferred() && (!self.pauses.is_empty() || self.decisions.ids().any(is_awaited))
     }
@@ -431,7 +430,7 @@ impl LeaderLocks {
     /// - The front of the queue, regularly. This also makes those calls renew their claims in other shards.
     /// - Some more behind each call that has expired. The number grows geometrically while nobody responds, so
     ///   three passes clear the longest queue.
-    pub(super) fn expire(&mut self, cx: &mut ReplicaContext<'_>) {
+    pub(crate) fn expire(&mut self, cx: &mut ReplicaContext<'_>) {
         self.optimistic.expire(cx.now);
         self.claims.forget_unused_positions(|id| self.waiting.has(id));
 

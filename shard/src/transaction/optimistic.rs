@@ -8,9 +8,9 @@
 //! afterwards. Writes to the requested range are recorded in the meantime, and compared with the page when the job
 //! ends.
 
-use super::request::{READ_KEYS_MAX, Token};
-use super::span::{Span, covering_span};
-use super::span_index::SpanIndex;
+use crate::command::transaction::{Span, Token, covering_span};
+use crate::leader_request::READ_KEYS_MAX;
+use crate::locks::SpanIndex;
 use crate::request::RequestId;
 use floe_raft::{Nanos, if_planted};
 use std::collections::BTreeMap;

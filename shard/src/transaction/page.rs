@@ -8,39 +8,20 @@ use super::claims::ClaimPosition;
 use super::decisions::{Decisions, RowSource};
 use super::evaluate::ON_CORE_ROWS_MAX;
 use super::leader_locks::LeaderLocks;
-use super::request::{Page, Pages, READ_KEYS_MAX, Reads, Token};
-use super::small_bytes::SmallBytes;
-use super::span::{Access, Span};
-use super::step::TransactionId;
 use super::waiting::Blocker;
-use crate::LeaderReply;
+use crate::command::transaction::{Access, SmallBytes, Span, Token, TransactionId};
 use crate::descriptor::KeyRange;
-use crate::group::ReplicaContext;
-use crate::job::{JobResult, job};
+use crate::job::job;
+use crate::leader_request::{LeaderReply, Page, Pages, READ_KEYS_MAX, Reads};
 use crate::machine::{QueryResult, StateView};
-use crate::outbox::{TurnOutbox, Waiter};
+use crate::outbox::{PageInFlight, Requester, TurnOutbox, Waiter};
 use crate::query::{Query, Row, Versioned};
-use crate::request::{Answer, Refusal, RequestId};
+use crate::replica_context::ReplicaContext;
+use crate::request::{Answer, Refusal};
 use floe_raft::if_planted;
 
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
-
-/// The request to respond to.
-#[derive(Clone, Copy)]
-pub(super) struct Requester {
-    pub(super) id: RequestId,
-    /// The request is in the format of release 0.3, and expects a single page without an age.
-    pub(super) is_legacy: bool,
-}
-
-/// A read that has its optimistic lock, and whose rows a background job is fetching.
-pub(crate) struct PageInFlight {
-    requester: Requester,
-    reads: Reads,
-    lock: Token,
-    pages: JobResult<Vec<Page>>,
-}
 
 impl Reads {
     /// Rejects a request that is malformed, or whose spans are not all in this shard.

@@ -17,17 +17,17 @@ use super::apply::{Applier, PendingEvaluation, StepEntry};
 use super::claims::ClaimPosition;
 use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
-use super::page::{self, PageInFlight, ReadWait, Requester};
+use super::page::{self, ReadWait};
 use super::pauses::{Pause, PauseState};
-use super::request::{Pages, Reads, Ticket, Token};
-use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
-use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use super::waiting::{Blocked, Blocker};
-use crate::changes::WaitPolicy;
-use crate::group::{ApplyOutcome, PendingRead, ReadKind, ReplicaContext};
-use crate::outbox::{Event, TurnOutbox};
+use crate::command::transaction::{
+    Access, ArchivedTransactionStep, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
+};
+use crate::leader_request::{LeaderReply, LeaderRequest, Pages, Reads, Ticket, WaitPolicy};
+use crate::outbox::{Event, PageInFlight, Requester, TurnOutbox};
+use crate::pending_read::{PendingRead, ReadKind};
+use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
-use crate::{LeaderReply, LeaderRequest};
 use floe_raft::{Nanos, Term, if_planted};
 use std::sync::Weak;
 
@@ -55,12 +55,12 @@ impl Participant {
     }
 
     #[inline]
-    pub(super) fn has_deferred_cleanups(&self) -> bool {
+    pub(crate) fn has_deferred_cleanups(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.decisions.has_deferred())
     }
 
     /// Returns the note for a view of the current state, if there is a history of this term and range epoch.
-    pub(super) fn view_note(&self, now: Nanos, term: Term, range_epoch: u64) -> Option<ViewNote> {
+    pub(crate) fn view_note(&self, now: Nanos, term: Term, range_epoch: u64) -> Option<ViewNote> {
         let leader = self.leader.as_ref()?;
         if leader.term != term || leader.range_epoch != range_epoch {
             return None;
@@ -68,7 +68,7 @@ impl Participant {
         leader.history.note(now)
     }
 
-    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut ReplicaContext<'_>) {
+    pub(crate) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut ReplicaContext<'_>) {
         self.leader_locks(cx).defer(id, cleanup, cx);
     }
 
@@ -136,7 +136,7 @@ impl Participant {
     }
 
     /// Applies a step. The second result is a fatal error, after which the replica must stop.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         entry: StepEntry,
         sums: Option<&mut Vec<u8>>,
@@ -148,7 +148,7 @@ impl Participant {
         (applier.apply(step), applier.failure)
     }
 
-    pub(super) fn leader(&mut self) -> Option<&mut LeaderLocks> {
+    pub(crate) fn leader(&mut self) -> Option<&mut LeaderLocks> {
         self.leader.as_deref_mut()
     }
 
@@ -189,7 +189,7 @@ impl Participant {
     }
 
     /// Rejects the waiting requests that `is_rejected` selects.
-    pub(super) fn reject_waiting(
+    pub(crate) fn reject_waiting(
         &mut self,
         mut is_rejected: impl FnMut(RequestId) -> bool,
         refusal: &Refusal,
@@ -365,13 +365,13 @@ impl Participant {
     }
 
     /// Marks a part as having exceeded its time to live, so that the requests behind it stop reserving their keys.
-    pub(super) fn on_overdue(&mut self, id: TransactionId, cx: &mut ReplicaContext<'_>) {
+    pub(crate) fn on_overdue(&mut self, id: TransactionId, cx: &mut ReplicaContext<'_>) {
         self.leader_locks(cx).waiting.on_overdue(Blocker::Part(id));
     }
 
     /// Runs at the end of a leader's turn. Advances the pauses, and limits claims and optimistic locks to
     /// `bytes_max`.
-    pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut ReplicaContext<'_>) {
+    pub(crate) fn advance(&mut self, bytes_max: usize, cx: &mut ReplicaContext<'_>) {
         let Some(leader) = &mut self.leader else { return };
         for broken in leader.pauses.advance(&leader.waiting, &leader.decisions, &mut self.flush_guard, cx) {
             leader.waiting.free(Blocker::Pause(broken));
@@ -382,7 +382,7 @@ impl Participant {
 
     /// Drops the leader's state if it is no longer needed. Returns its size, and the time at which it next needs a
     /// turn.
-    pub(super) fn end_turn(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
+    pub(crate) fn end_turn(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
         self.leader.take_if(|leader| leader.is_droppable(now));
         match &self.leader {
             Some(leader) => (leader.bytes(), leader.deadline(now)),

@@ -7,14 +7,13 @@
 //! A pause breaks at its time limit, when it meets an overdue lock, and when the leader's term or range epoch ends.
 
 use super::decisions::Decisions;
-use super::request::{Checkpoint, PauseView, Token};
-use super::span::{Access, Span};
-use super::span_index::SpanIndex;
 use super::waiting::{Blocker, Waiting};
-use crate::LeaderReply;
-use crate::group::ReplicaContext;
+use crate::command::transaction::{Access, Span, Token};
+use crate::leader_request::{Checkpoint, LeaderReply, PauseView};
+use crate::locks::SpanIndex;
 use crate::machine::DumpHead;
 use crate::outbox::TurnOutbox;
+use crate::replica_context::ReplicaContext;
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{Index, Nanos, if_planted};
 use std::collections::BTreeMap;

@@ -15,7 +15,6 @@ use super::*;
 use crate::*;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,15 +23,6 @@ use std::sync::atomic::Ordering::Relaxed;
 const SHARD: ShardId = ShardId(1);
 const SECOND: Nanos = 1_000_000_000;
 const LOCKED: Option<Answer> = Some(Answer::Refused(Refusal::Locked { leader: None }));
-
-thread_local! {
-    /// The number of nodes that searches in span indexes have visited.
-    static VISITED_NODES: Cell<u64> = const { Cell::new(0) };
-}
-
-pub(super) fn count_visited_node() {
-    VISITED_NODES.set(VISITED_NODES.get() + 1);
-}
 
 struct Leader {
     multi: MultiRaft,

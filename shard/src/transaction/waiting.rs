@@ -7,11 +7,10 @@
 //! A request that waits for an *overdue* part, one that has exceeded its time to live, reserves nothing. Otherwise
 //! one stuck key would stop all transactions in the range of a scan.
 
-use super::request::{Ticket, Token};
-use super::span::{Access, Span};
-use super::span_index::AccessIndex;
-use super::step::TransactionId;
-use crate::group::{PendingRead, ReadKind};
+use crate::command::transaction::{Access, Span, Token, TransactionId};
+use crate::leader_request::Ticket;
+use crate::locks::AccessIndex;
+use crate::pending_read::{PendingRead, ReadKind};
 use crate::request::RequestId;
 use bytes::Bytes;
 use floe_raft::Index;
@@ -28,7 +27,7 @@ pub(super) enum Blocker {
 }
 
 /// A blocked request.
-pub(super) enum Blocked {
+pub(crate) enum Blocked {
     /// A command that has not been proposed, or that met a lock when it was applied and had no effect.
     Write(Bytes),
     /// A read that may be served as soon as its keys are free.
@@ -36,7 +35,7 @@ pub(super) enum Blocked {
 }
 
 impl Blocked {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         if let Self::Write(command) = self { command.len() } else { 0 }
     }
 
@@ -57,7 +56,7 @@ struct WaitingRequest {
 
 /// The waiting requests of one shard.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     waiters: BTreeMap<RequestId, WaitingRequest>,
     queues: BTreeMap<(Blocker, u64), RequestId>,
     /// The requests that have a ticket.
@@ -171,7 +170,7 @@ impl Waiting {
     }
 
     /// Removes and returns the requests whose blockers are gone.
-    pub(super) fn take_woken(&mut self, applied: Index) -> Vec<(RequestId, Blocked)> {
+    pub(crate) fn take_woken(&mut self, applied: Index) -> Vec<(RequestId, Blocked)> {
         // `Entry` is the first variant, so this range contains exactly the waiters for applied entries.
         let behind_entries = self.queues.range(..=(Blocker::Entry(applied), u64::MAX));
         let mut ids = Vec::from_iter(behind_entries.map(|(_, id)| *id));

@@ -2,6 +2,7 @@
 
 use super::claims::ticket;
 use super::*;
+use crate::locks::tests::VISITED_NODES;
 
 const ROUTE: Route = Route { shard: SHARD, range_epoch: 1 };
 const MS: Nanos = SECOND / 1000;

@@ -1,7 +1,7 @@
 //! A shard splits while it has a prepared part.
 
 use super::*;
-use crate::transaction::lock_table::{CommitRecord, LockTable, PreparedPart, WitnessStatus};
+use crate::locks::{CommitRecord, LockTable, PreparedPart, WitnessStatus};
 
 /// Clipped one by one, these ranges would take 20 MB, which is more than a command may have.
 #[test]

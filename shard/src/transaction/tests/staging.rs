@@ -1,7 +1,7 @@
 //! The shard's side of commits in one round.
 
-use super::lock_table::{CommitRecord, LockTable, PreparedPart, StagedInfo};
 use super::*;
+use crate::locks::{CommitRecord, LockTable, PreparedPart, StagedInfo};
 
 const NOT_DECIDED: Option<Answer> = Some(Answer::ConditionFailed { condition: 0 });
 const ABORTED: Option<Answer> = Some(Answer::Refused(Refusal::Aborted));
@@ -16,7 +16,7 @@ fn stage(number: u64, key: &'static str, stamp: Option<Stamp>) -> Request {
         primary: "p".into(),
         id: id(1, number),
         witness: key.into(),
-        covering_spans: covering_spans,
+        covering_spans,
         part: put_part(key, 1),
     };
     write(step.encode(1, stamp))

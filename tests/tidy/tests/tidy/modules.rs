@@ -5,6 +5,7 @@ use super::{Source, offenders, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CORE: &str = "engine/core/src/";
+const SHARD: &str = "shard/src/";
 
 /// Returns the top-level module below `root` to which a file of production code belongs.
 fn module<'a>(root: &str, source: &'a Source) -> Option<&'a str> {
@@ -14,6 +15,11 @@ fn module<'a>(root: &str, source: &'a Source) -> Option<&'a str> {
     let path = source.path.strip_prefix(root)?;
     let module = path.split('/').next()?.trim_end_matches(".rs");
     (!["lib", "bin"].contains(&module)).then_some(module)
+}
+
+/// Returns the first segment of a path.
+fn first_name(path: &str) -> &str {
+    path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
 /// Maps each module to the modules that it imports.
@@ -26,7 +32,7 @@ fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
         for (_, line) in &source.lines {
             let code = line.split("//").next().unwrap_or(line);
             for rest in code.split("crate::").skip(1) {
-                let to = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+                let to = first_name(rest);
                 assert!(!rest.starts_with('{'), "{}: one `use crate::` per module: {line}", source.path);
                 if to != from && modules.contains(to) {
                     imports.entry(from.into()).or_default().insert(to.into());
@@ -42,6 +48,35 @@ fn modules_depend_on_each_other_in_one_direction() {
     assert_no_cycle(imports("engine/src/"), "driver", "mailbox");
     assert_no_cycle(imports(CORE), "worker", "seam");
     assert_no_cycle(imports("bench/src/"), "read_write", "load");
+    assert_no_cycle(imports(SHARD), "table", "replica");
+}
+
+/// The search for cycles sees only paths that begin with `crate::` and a module. A name that the crate's root
+/// re-exports, or a path that climbs to the root with `super::`, would hide a dependency from it.
+#[test]
+fn shard_modules_import_each_other_by_module_name() {
+    let sources = sources();
+    let modules: BTreeSet<&str> = sources.iter().filter_map(|source| module(SHARD, source)).collect();
+    let found = offenders(|source, code| {
+        if module(SHARD, source).is_none() {
+            return false;
+        }
+        let depth = source.path[SHARD.len()..].split('/').count();
+        let climbs_to_root = code.contains(&"super::".repeat(depth));
+        let uses_re_export = code.split("crate::").skip(1).any(|rest| !modules.contains(first_name(rest)));
+        climbs_to_root || uses_re_export
+    });
+    assert!(found.is_empty(), "import these through `crate::` and their module: {found:#?}");
+}
+
+/// A method needs no import, so one that a component adds to `Replica` would let the replica depend on it unseen.
+#[test]
+fn replica_has_methods_only_in_its_own_module() {
+    let found = offenders(|source, code| {
+        let is_elsewhere = module(SHARD, source).is_some_and(|module| module != "replica");
+        is_elsewhere && code.contains("impl Replica {")
+    });
+    assert!(found.is_empty(), "write a function that takes the replica instead: {found:#?}");
 }
 
 /// Asserts that the imports have no cycle. `from` is known to import `to`, which confirms that imports are detected.

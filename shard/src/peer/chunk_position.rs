@@ -1,0 +1,30 @@
+//! Encodes a [`ChunkPosition`] in the `offset` field of the released pull and chunk messages. The high bits number the
+//! manifest's files from 1, and 0 means the snapshot itself.
+
+use crate::machine::FilePosition;
+
+/// The bits for the offset within a file. They limit a file or a snapshot to one terabyte.
+const OFFSET_BITS: u32 = 40;
+
+/// The position of a chunk: in the snapshot itself, or in one of the files that its manifest lists.
+#[derive(Clone, Copy)]
+pub(crate) enum ChunkPosition {
+    Snapshot(u64),
+    File(FilePosition),
+}
+
+impl ChunkPosition {
+    pub(crate) fn encode(self) -> u64 {
+        match self {
+            Self::Snapshot(offset) => offset,
+            Self::File(FilePosition { file, offset }) => ((file as u64 + 1) << OFFSET_BITS) | offset,
+        }
+    }
+
+    pub(crate) fn decode(offset: u64) -> Self {
+        match offset >> OFFSET_BITS {
+            0 => Self::Snapshot(offset),
+            file => Self::File(FilePosition { file: file as usize - 1, offset: offset % (1 << OFFSET_BITS) }),
+        }
+    }
+}
