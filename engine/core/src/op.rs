@@ -16,7 +16,7 @@ pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
 use crate::placement::MetaRequest;
 use bytes::Bytes;
 use floe_shard::changes::{ChangesRequest, WaitPolicy};
-use floe_shard::transaction::{STEP_VERSION_OF_0_5, Span};
+use floe_shard::transaction::{STEP_VERSION_MUTATIONS, Span};
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
     Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
@@ -157,7 +157,7 @@ impl Op {
             (Self::Leader(..), Reply::Written { version })
                 if self
                     .command()
-                    .is_some_and(|command| CommandHead::version_of(command) >= STEP_VERSION_OF_0_5) =>
+                    .is_some_and(|command| CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS) =>
             {
                 Reply::Leader(LeaderReply::Written(version).into())
             }

@@ -9,12 +9,9 @@
 //! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
 //! part of the range epoch. Bit 60 marks version 4, bits 59 and 60 mark version 5, and all three mark version 6.
 
-use bytes::Bytes;
-
+use crate::command::transaction::{STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_MUTATIONS, STEP_VERSION_PRECISE_MUTATIONS};
 use crate::cursor::Cursor;
-use crate::transaction::{
-    STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_OF_0_5, STEP_VERSION_PRECISE_MUTATIONS,
-};
+use bytes::Bytes;
 
 const IS_PRECISE_STEP: u64 = 1 << 58;
 const IS_MUTATION_STEP: u64 = 1 << 59;
@@ -74,7 +71,7 @@ impl CommandHead {
     pub(crate) fn join_step(self, version: u8, archive: &[u8]) -> Bytes {
         let flags = match version {
             STEP_VERSION => IS_STEP,
-            STEP_VERSION_OF_0_5 => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP,
+            STEP_VERSION_MUTATIONS => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP,
             STEP_VERSION_PRECISE_MUTATIONS => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP | IS_PRECISE_STEP,
             _ => IS_STEP | IS_EXTENDED_STEP,
         };
@@ -115,7 +112,7 @@ impl CommandHead {
             word if word & IS_STEP == 0 => 2,
             word if word & IS_EXTENDED_STEP == 0 => STEP_VERSION,
             word if word & IS_MUTATION_STEP == 0 => STEP_VERSION_EXTENDED,
-            word if word & IS_PRECISE_STEP == 0 => STEP_VERSION_OF_0_5,
+            word if word & IS_PRECISE_STEP == 0 => STEP_VERSION_MUTATIONS,
             _ => STEP_VERSION_PRECISE_MUTATIONS,
         }
     }

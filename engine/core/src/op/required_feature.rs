@@ -12,7 +12,7 @@
 
 use super::{HolderRequest, Op};
 use crate::placement::ClusterFeature;
-use floe_shard::transaction::{Part, STEP_VERSION_OF_0_5};
+use floe_shard::transaction::{Part, STEP_VERSION_MUTATIONS};
 use floe_shard::{CommandHead, LeaderRequest};
 
 impl Op {
@@ -22,7 +22,7 @@ impl Op {
     pub fn required_feature(&self) -> Option<ClusterFeature> {
         match self {
             // The only step that a client may write is a batch with mutations.
-            Self::Write { command, .. } if CommandHead::version_of(command) >= STEP_VERSION_OF_0_5 => {
+            Self::Write { command, .. } if CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS => {
                 Some(ClusterFeature::Mutations)
             }
             Self::Transact(transact, _) => Some(feature_of_batch(&transact.batch)),

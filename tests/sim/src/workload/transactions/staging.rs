@@ -19,7 +19,7 @@ use floe_core::placement::MetaRequest;
 use floe_core::transaction::Caller;
 use floe_raft::Nanos;
 use floe_shard::transaction::{
-    Change, Cleanup, Part, STEP_VERSION_OF_0_5, SmallBytes, Span, TransactionId, TransactionStep,
+    Change, Cleanup, Part, STEP_VERSION_MUTATIONS, SmallBytes, Span, TransactionId, TransactionStep,
 };
 use floe_shard::{CommandHead, KeyRange, LeaderRequest, ShardId};
 use std::collections::BTreeMap;
@@ -149,7 +149,7 @@ impl HarnessState {
         {
             return self.observe_cleanup(route.shard, cleanup, committed);
         }
-        let step = op.command().filter(|command| CommandHead::version_of(command) >= STEP_VERSION_OF_0_5);
+        let step = op.command().filter(|command| CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS);
         match step.and_then(|command| TransactionStep::decode(CommandHead::split(command)?.1)) {
             Some(TransactionStep::Stage { id, primary, part, .. }) => {
                 self.observe_stage(op.shard(), id, primary, &part)
