@@ -64,7 +64,7 @@
 //! | `Leadership` | `leadership` | heartbeats between cores, elections, and leader balancing |
 //! | `Snapshots` | `snapshot` | snapshots being saved, sent and received; the `LogBudget` for Raft logs in memory |
 //! | `Repairs` | `repair` | corrupt replicas, until snapshots have replaced them |
-//! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
+//! | `Splits` | `split` | unfinished splits, and the `SplitKeyFinder` of split keys |
 //! | `Placement` | `placement` | tombstones, membership changes and moves |
 //! | `Sessions` | `sessions` | memory accounting and expiry of the session tables for exactly-once writes |
 //! | `LockMonitor` | `lock_monitor` | memory accounting of locks, and the age of prepared parts and commit records |

@@ -72,9 +72,9 @@ mod waiting;
 
 pub use crate::command::transaction::{
     Access, Append, Change, Check, Cleanup, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, MUTATED_BYTES_MAX,
-    Mutation, PART_BYTES_MAX, Part, RANGE_DELETES_MAX, STEP_VERSION, STEP_VERSION_MUTATIONS, SmallBytes, Span,
-    TRANSACTION_BYTES_MAX, Token, TransactionId, TransactionStep, decode_mutating_batch, with_keys_read,
-    with_precise_mutations, witness_of,
+    Mutation, PART_BYTES_MAX, Part, RANGE_DELETES_MAX, STEP_VERSION, STEP_VERSION_MUTATIONS, SmallBytes,
+    Span, TRANSACTION_BYTES_MAX, Token, TransactionId, TransactionStep, decode_mutating_batch,
+    with_keys_read, with_precise_mutations, witness_of,
 };
 pub use crate::leader_request::{
     Checkpoint, Claim, Page, Pages, PauseView, READ_KEYS_MAX, Reads, RecoveryKind, Ticket,

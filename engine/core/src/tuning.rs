@@ -47,7 +47,7 @@ pub struct Shortcuts {
     pub trimmed_wal_bytes_min: u64,
     /// An estimate of how much WAL can be replayed in the time that the syncs of one snapshot file take.
     pub snapshot_cost_bytes: u64,
-    /// A snapshot of at most this size is stored in the WAL instead of a file (`shard/src/snapshot/in_wal.rs`).
+    /// A snapshot of at most this size is stored in the WAL instead of a file (`shard/src/replica/wal_snapshot.rs`).
     pub wal_snapshot_bytes_max: usize,
     /// Whether transactions may read decided parts and published views (`shard/src/multi_raft/transactions.rs`).
     pub transactions: bool,

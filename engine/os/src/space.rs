@@ -1,8 +1,8 @@
 //! Monitors the free space on a node's disk, and keeps a reserve.
 //!
 //! Freeing space first takes some space: a delete is written to the WAL, a flush writes an SSTable, and a
-//! compaction writes up to as much as it reads. Part of the disk is therefore reserved (`DiskUsage::reserve_bytes`), and the
-//! node reacts in stages:
+//! compaction writes up to as much as it reads. Part of the disk is therefore reserved (`DiskUsage::reserve_bytes`),
+//! and the node reacts in stages:
 //!
 //! - When only the reserve is left, the disk is *short*. Writes other than deletes are rejected
 //!   (`MultiRaft::refuse_growth`), memtables are flushed, and the WAL is truncated as far as possible. Followers

@@ -9,7 +9,9 @@
 //! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
 //! part of the range epoch. Bit 60 marks version 4, bits 59 and 60 mark version 5, and all three mark version 6.
 
-use crate::command::transaction::{STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_MUTATIONS, STEP_VERSION_PRECISE_MUTATIONS};
+use crate::command::transaction::{
+    STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_MUTATIONS, STEP_VERSION_PRECISE_MUTATIONS,
+};
 use crate::cursor::Cursor;
 use bytes::Bytes;
 

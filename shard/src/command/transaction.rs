@@ -27,9 +27,9 @@ pub use part::{
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
 pub(crate) use span::{batch_deletes, covering_span, span_of, visit_batch};
-pub(crate) use step::STEP_VERSION_EXTENDED, STEP_VERSION_PRECISE_MUTATIONS;
 pub use step::{
     ArchivedTransactionStep, Cleanup, STEP_VERSION, STEP_VERSION_MUTATIONS, TransactionId, TransactionStep,
     with_precise_mutations, witness_of,
 };
+pub(crate) use step::{STEP_VERSION_EXTENDED, STEP_VERSION_PRECISE_MUTATIONS};
 pub use token::Token;

@@ -18,8 +18,8 @@ use super::leader_locks::LeaderLocks;
 use crate::archive::owned;
 use crate::command::changes::separate_range_deletes;
 use crate::command::transaction::{
-    ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload, STEP_VERSION_PRECISE_MUTATIONS, SmallBytes,
-    Span, TransactionId, check_limits,
+    ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload, STEP_VERSION_PRECISE_MUTATIONS,
+    SmallBytes, Span, TransactionId, check_limits,
 };
 use crate::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::descriptor::KeyRange;

@@ -81,7 +81,8 @@ pub enum ControlRequest {
 }
 
 impl ControlRequest {
-    /// Whether the request may be sent to a node that speaks this protocol version. See [`MetaRequest::is_supported_by`].
+    /// Whether the request may be sent to a node that speaks this protocol version. See
+    /// [`MetaRequest::is_supported_by`].
     pub fn is_supported_by(&self, protocol: ProtocolVersion) -> bool {
         protocol.has(match self {
             Self::Meta(request) => return request.is_supported_by(protocol),

@@ -1,7 +1,7 @@
 //! [`RoutingTable`] is the cached map from keys to shards by which a node or a remote client routes requests.
 //!
-//! A node's table learns of splits from its own replicas, from refusals, and from other nodes (`worker/cluster/splits.rs`).
-//! A remote client's table starts out empty, and learns the ranges that its calls need.
+//! A node's table learns of splits from its own replicas, from refusals, and from other nodes
+//! (`worker/cluster/splits.rs`). A remote client's table starts out empty, and learns the ranges that its calls need.
 //!
 //! A table always covers every key. A newer descriptor takes its keys from the entries that had them, and what
 //! remains of those entries becomes a *gap*: an entry with range epoch 0, which no shard serves. For example, a

@@ -1,5 +1,5 @@
 //! Checks that the rows a command depends on are readable before a shard's only voter proposes it, because such a
-//! replica has nobody to repair it (`shard/src/group/preread.rs`).
+//! replica has nobody to repair it (`shard/src/replica/preread.rs`).
 
 use bytes::Bytes;
 use floe_shard::{Job, JobDone, StoreInternals, View};

@@ -2,8 +2,9 @@
 //! commit records removed.
 //!
 //! It works for the node's coordinator, which aborts failed attempts and finishes staged ones, and for the node's shard
-//! leaders, which emit a `TransactionRecovery` for each new commit record and each overdue part. All its requests are idempotent
-//! and best effort, because a leader repeats its `TransactionRecovery` for as long as the part or record exists.
+//! leaders, which emit a `TransactionRecovery` for each new commit record and each overdue part. All its requests are
+//! idempotent and best effort, because a leader repeats its `TransactionRecovery` for as long as the part or record
+//! exists.
 //!
 //! Invariants:
 //!

@@ -6,7 +6,7 @@
 //! record names is never restored, and is removed at startup. A snapshot therefore needs no temporary name.
 //!
 //! A snapshot that may be small enough for the WAL is serialized in memory first. It gets a file only if it turns out
-//! not to fit (`shard/src/snapshot/in_wal.rs`).
+//! not to fit (`shard/src/replica/wal_snapshot.rs`).
 
 use bytes::Bytes;
 use floe_os::throttled;

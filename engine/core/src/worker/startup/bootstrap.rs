@@ -5,8 +5,8 @@
 //! lost its disk. In the second case it has also lost its replicas' votes, and must not create those replicas
 //! again.
 //!
-//! So until a node has decided, its core 0 polls core 0 of every other founder for that node's [`BootstrapStage`]. A node
-//! makes its next stage durable in its boot record before it tells anybody:
+//! So until a node has decided, its core 0 polls core 0 of every other founder for that node's [`BootstrapStage`]. A
+//! node makes its next stage durable in its boot record before it tells anybody:
 //!
 //! ```text
 //! new    -- all others are new or ready -------------->  ready
