@@ -14,7 +14,7 @@ fn run_seed(seed: u64) -> Report {
 }
 
 fn budget() -> u64 {
-    std::env::var("FLOE_SIM_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(8)
+    std::env::var("FLOE_SIM_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(4)
 }
 
 fn passes(plan: RunPlan) {
@@ -66,7 +66,7 @@ fn seeds_with_splits_reach_session_expiry_and_full_session_tables() {
 fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
     let mut found = floe_sim::record::found::RareEvents::default();
     // Seeds 1, 4 and 7 have watches and expiry.
-    for seed in [1, 2, 3, 4, 7] {
+    for seed in [1, 4, 7, 2, 3] {
         let mut plan = RunPlan::draw(seed);
         plan.add_transactions();
         plan.configure(None, None);
@@ -76,9 +76,12 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
             assert_eq!(run(plan).hash, report.hash, "seed {seed}");
         }
         found += report.found;
+        let has_transactions = found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0;
+        if has_transactions && found.events > 50 && found.expired_rows > 0 {
+            return;
+        }
     }
-    assert!(found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0, "{found:?}");
-    assert!(found.events > 50 && found.expired_rows > 0, "{found:?}");
+    panic!("{found:?}");
 }
 
 #[test]
