@@ -499,7 +499,9 @@ fn write_buffer_is_released_only_by_successful_flush() {
 #[test]
 fn compaction_bounds_run_count_and_keeps_all_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _background) = stores(dir.path());
+    let (stores, background) = stores(dir.path());
+    // While a background thread compacts the tree, `compact_now` would return without waiting for it.
+    drop(background);
     let mut store = LsmStore::new(shard(), &stores);
     for index in 1..=40 {
         put(&mut store, index, &format!("k{index:02}"), "v");
