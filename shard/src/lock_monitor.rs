@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MS: Nanos = 1_000_000;
 const CHECK_INTERVAL_NS: Nanos = 100 * MS;
 const TIMEOUT_MAX_NS: Nanos = 4_000 * MS;
-/// Leaders reject new `Prepare` and `Commit` steps while their core's lock tables exceed its share of this budget.
+/// Leaders reject `Prepare`, `Stage` and `Commit` while their core's lock tables exceed its share of this budget.
 const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
 /// A node's budget for optimistic locks and claims. When a core exceeds its share, each of its monitored shards is
 /// limited to an equal part of that.

@@ -14,8 +14,8 @@
 //!                          is superseded, and destroys itself
 //! ```
 //!
-//! For example, to merge `[m, z)` into `[a, m)`, the right leader serializes its state at index 40 to see whether
-//! it fits. It then proposes `Freeze(40)`, which takes effect only as entry 41, so no write can slip in between.
+//! For example, to merge `[m, z)` into `[a, m)`, the leader of `[m, z)` serializes its state at index 40 to see
+//! whether it fits. It then proposes `Freeze(40)`, which takes effect only as entry 41, so no write can come between.
 //! From then on, whoever leads the frozen shard resends its snapshot every second, until it sees the left shard's
 //! new descriptor.
 //!
@@ -49,7 +49,7 @@ const TIMEOUT_NS: Nanos = 1_000_000_000;
 const BACKOFF_NS: Nanos = 4 * TIMEOUT_NS;
 pub(crate) const RETRY_LATER: Refusal = Refusal::Merging;
 
-/// The right leader's progress in a merge into its left neighbour.
+/// The progress of the right shard's leader in a merge into its left neighbour.
 #[derive(Default)]
 pub(crate) struct Merge(Option<Box<MergeState>>);
 
@@ -68,9 +68,9 @@ enum MergeState {
     Measuring(FreezeRequest, Measurement),
     /// No new attempt begins before this time.
     BackingOff(Nanos),
-    /// A job is serializing the frozen state.
+    /// A job is serializing the frozen state. Nothing is sent until it is done.
     Sending(SerializedState),
-    /// The frozen state will be sent at this time.
+    /// The frozen state will be serialized again at this time, and then sent.
     SendDue(Nanos),
 }
 
@@ -157,8 +157,8 @@ impl Merge {
             MergeState::BackingOff(until) if now < *until && service == Service::Serving => {}
             _ if !cx.is_leading || service != Service::Frozen => self.0 = None,
             MergeState::SendDue(at) if now < *at => {}
-            // Use the larger limit, because this replica's snapshot may be slightly longer than the one that was
-            // measured.
+            // The limit is above `MERGE_BYTES_MAX`, because this replica's snapshot may be slightly longer than the one
+            // that was measured.
             MergeState::BackingOff(_) | MergeState::SendDue(_) => {
                 *state = MergeState::Sending(start_job(BATCH_BYTES_MAX, cx))
             }

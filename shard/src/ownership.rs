@@ -46,9 +46,9 @@ pub enum Service {
 pub struct Ownership {
     /// A write's version is its log index plus this offset.
     pub version_offset: u64,
-    /// The shard absorbs only a neighbour that froze at a higher range epoch than this. A neighbour with a lower or
-    /// equal epoch was absorbed before, and a later split has recreated the same boundary. It is 0 if no merge or
-    /// recovery has touched the shard's keys.
+    /// Guards the shard's end key against a late `Absorb`. The shard absorbs only a neighbour that froze at a higher
+    /// range epoch than this. A neighbour with a lower or equal epoch was absorbed before, and a later split has
+    /// recreated the same boundary. It is 0 if no merge or recovery has touched the shard's keys.
     pub end_epoch: u64,
     /// Whether the shard serves.
     pub service: Service,

@@ -21,7 +21,8 @@
 //! ```
 //!
 //! A *staged* commit takes one round instead of two. Every shard, including the primary, receives `Stage` at once,
-//! and the transaction has committed if all of them lock their parts (`locks/lock_table.rs`).
+//! and the transaction has committed when all of them have confirmed that to the coordinator. If a confirmation is
+//! missing, the first `Decide` in the primary's log settles the outcome (`locks/lock_table.rs`).
 //!
 //! | state | location | module |
 //! |---|---|---|

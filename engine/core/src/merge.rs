@@ -1,7 +1,7 @@
 //! Sends the requests of a shard merge between the two leaders. `shard/src/merge.rs` describes the
 //! protocol.
 //!
-//! Both functions run as background tasks and make one short attempt. They do not need to persist, because the
+//! Both functions run as background tasks and make one short attempt. They do not need to retry, because the
 //! placement driver or the frozen shard's leader starts them again until the merge is done.
 
 use crate::op::Reply;
@@ -20,7 +20,8 @@ pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
     };
     port.routing_table().learn([left, right]);
 
-    // Ask the left shard first, because a frozen shard never resumes automatically.
+    // Ask the left shard first, because a frozen shard never resumes automatically. Freezing raises the right shard's
+    // range epoch by one, so the request names that future epoch.
     let mut result =
         send(left, MergeRequest::MayAbsorb(right.range.start.clone(), right.epoch.range + 1)).await.outcome();
     if result.is_ok() {

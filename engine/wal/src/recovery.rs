@@ -6,8 +6,9 @@
 //!    boot has recorded the exact end, so any shortfall is corruption.
 //! 3. At the newest boot's first bad frame `s`, it looks ahead for valid frame headers with higher sequence
 //!    numbers. A header proves that `s` had been durable if it records a durable sequence of at least `s`, or if it
-//!    is K or more frames after `s`, by the K that it records. In that case the log is corrupt. Otherwise `s` is a
-//!    torn write: the frames after it were in flight and never acknowledged, and the log ends before `s`.
+//!    is K or more frames after `s`, where K is the limit on frames in flight that it records. In that case the log is
+//!    corrupt. Otherwise the log ends before `s`: either `s` was never written, or it is a torn write, and the frames
+//!    after it were in flight and never acknowledged. Every log ends at such a "bad" frame, even after a clean stop.
 //! 4. It rewrites the *unproven* frames, which are part of the log although no later header proves them durable. They
 //!    may have been read from the device's volatile cache, so they are written again in place, byte for byte, before
 //!    anything relies on them. Missing header copies are rewritten too.

@@ -1,7 +1,9 @@
 //! Replays a stream's records in order, to rebuild the state of each shard.
 //!
-//! A shard's state starts from its base, which is its last complete `ShardReset`. The oldest remaining segments may
-//! hold records whose base has been freed. These are skipped, because a later base or a tombstone supersedes them.
+//! A shard's state starts from its *base*, which is its last complete `ShardReset` or `SnapshotReset`. Despite their
+//! names, these records restate the replica's whole Raft state, so that its earlier records can be freed. The oldest
+//! remaining segments may hold records whose base has been freed. These are skipped, because a later base or a
+//! tombstone supersedes them.
 
 use super::bounds::{RecordEffect, ShardBounds};
 use super::record::{Item, ResetPart};

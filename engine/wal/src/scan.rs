@@ -129,9 +129,10 @@ mod tests {
     use super::*;
 
     /// A process ended after it had prepared its first segment, but before it wrote a frame. That segment's header
-    /// says that an older segment is no longer needed, but only frames may free segments.
+    /// says that segment 5 is no longer needed, but `runs` follows only its argument. Which headers to trust for that
+    /// argument is decided in `Recovery::become_scanning`, which does trust this one.
     #[test]
-    fn header_of_boot_without_frames_frees_no_segment() {
+    fn runs_start_at_the_given_oldest_segment_whatever_the_headers_say() {
         let end = StreamEnd { segment: 6, offset: 12288, seq: 9, link: 1 };
         let segment = |id: u64, boot_epoch, oldest, boot_start: Option<StreamEnd>| {
             let bytes = 65536;

@@ -39,7 +39,7 @@ pub struct SegmentHeader {
     pub first_seq: FrameSeq,
     /// Segments below this id were no longer needed when the header was written.
     pub oldest: u64,
-    /// The limit K of the boot.
+    /// The highest K that the boot can use. Each frame records the K under which it was issued, which may be lower.
     pub frames_in_flight: u32,
     /// The exact end of the earlier boots' log, as recovery found it. Only the first segment of a boot records it.
     pub boot_start: Option<StreamEnd>,

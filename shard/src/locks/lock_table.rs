@@ -1,5 +1,5 @@
 //! [`LockTable`] is a shard's replicated transaction state. It changes only when log entries are applied, and is
-//! saved with the rows at the same log index, as one rkyv archive of three lists:
+//! saved with the rows at the same log index, as one rkyv archive. A commit in two rounds uses three lists:
 //!
 //! - *Prepared parts* hold read locks, write locks and write intents, in every shard except the primary.
 //! - *Commit records* show, in the primary, that a transaction has committed and may still have prepared parts.
@@ -17,9 +17,13 @@
 //! # Staged commits
 //!
 //! In a commit in one round, every shard has a *staged* part, including the primary. Each has a *witness*: the key at
-//! which others ask about it. The transaction has committed if all parts are staged. The coordinator learns that
-//! first. If it dies, the primary sends `CheckStatus` to all other witnesses, and a shard without the part raises its
-//! watermark, so that the part can no longer be staged.
+//! which others ask about it. That is the primary key for the primary's part, and the lowest key for any other. The
+//! transaction has committed when the coordinator has a confirmation for every part. If the coordinator dies, the
+//! primary sends `CheckStatus` to all other witnesses, and a shard without the part raises its watermark, so that the
+//! part can no longer be staged. The primary then proposes `Decide`, which commits only if no part is missing.
+//!
+//! A transaction can abort although all its parts are staged, because a coordinator that lacks a confirmation sends
+//! `Decide` to abort it. The first `Decide` in the primary's log wins.
 //!
 //! A staged part that commits leaves a record at its witness. The primary's record names all parts, and every other
 //! one names the primary key. Without these *receipts*, a primary that is resolved last would find a part missing,
@@ -73,7 +77,9 @@ pub(crate) struct PreparedPart {
 pub(crate) struct CommitRecord {
     /// The key at which the record is found: the primary key, or the witness of a staged part.
     pub(crate) key: SmallBytes,
-    /// The spans of the prepared parts. They are keys rather than shard ids, so they stay valid across splits.
+    /// The spans to resolve before the record is removed. They are keys rather than shard ids, so they stay valid
+    /// across splits. After two rounds they cover the prepared parts. A staged primary lists its own part too, and a
+    /// receipt lists only the primary key.
     pub(crate) others: Vec<Span>,
 }
 

@@ -105,9 +105,12 @@ fn absorb(
     let mut version = right_system.ownership.versioned(head.mark).index;
     if_planted!(Bug::VersionsNotRaised => version = 0);
     left_system.ownership.raise_versions(at.index, version);
+    // The merged shard ends where the right one did, so it inherits the guard for that boundary. The value must not be
+    // 0, which means "never merged": a later split would then not guard its new boundary (`split/parent.rs`).
     left_system.ownership.end_epoch = right_system.ownership.end_epoch.max(1);
     if_planted!(Bug::SessionsNotAbsorbed => right_system = Default::default());
     left_system.sessions.absorb(at.index, right_system.sessions);
+    // A frozen shard has no locks, but its abort watermarks must outlive it.
     left_system.locks.absorb(&right_system.locks);
 
     replica

@@ -33,8 +33,8 @@ use crate::request::{Answer, BusyReason, Refusal};
 use crate::system_state::record_write;
 use floe_raft::{Mark, Nanos, if_planted};
 
-/// How long a [`TransactionRecovery`] may take before it is repeated. The time grows with the age of the part or
-/// record, between these bounds.
+/// How long a [`TransactionRecovery`] may take at first before it is repeated. The time grows with the age of the part
+/// or record, up to `TIMEOUT_MAX_NS` in `lock_monitor.rs`.
 pub(crate) const TIMEOUT_MIN_NS: Nanos = 1_000_000_000;
 
 /// The background job that evaluates an entry's conditions.
@@ -74,7 +74,7 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) failure: Option<String>,
 }
 
-/// What happened to a step. Only `ApplyOutcome`, `Staged` and a rejected `CheckStatus` change replicated state.
+/// What happened to a step. Only `Applied`, `Staged` and a rejected `CheckStatus` change replicated state.
 enum StepResult {
     /// The step took effect. For `CheckStatus`, the transaction has committed.
     Applied,

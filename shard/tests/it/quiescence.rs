@@ -334,7 +334,7 @@ fn follower_reads_do_not_delay_election_after_leader_dies() {
 }
 
 #[test]
-fn quiescent_followers_elect_after_leaders_node_restarts() {
+fn quiescent_followers_elect_after_leaders_node_restarts_without_its_replica() {
     let mut cluster = quiet_cluster(3);
     let shard = shards(&cluster).into_iter().find(|shard| cluster.leader_of(*shard) == Some(1)).unwrap();
     // The node returns immediately and continues to send heartbeats, but has lost this replica. Only the followers can

@@ -56,7 +56,7 @@ pub enum TransactionStep {
     Commit { id: TransactionId, primary: SmallBytes, others: Vec<Span>, part: Part },
     /// A step that follows a commit or an abort.
     Cleanup(Cleanup),
-    /// Like `Prepare`, for a commit in one round. The transaction has committed if all its parts are staged.
+    /// Like `Prepare`, for a commit in one round. The transaction can commit only if all its parts are staged.
     /// `witness` is the key at which others ask about this part. Only the primary's entry has `covering_spans`, which
     /// contain all parts, including its own.
     Stage {
@@ -79,7 +79,7 @@ pub fn with_precise_mutations(step: &Bytes) -> Bytes {
     }
 }
 
-/// Returns the witness key of the staged part with this covering span.
+/// Returns the witness of the staged part with this covering span: the key to which `CheckStatus` is sent for it.
 pub fn witness_of(covering_span: &Span, primary: &SmallBytes) -> SmallBytes {
     if covering_span.overlaps(&Span::Key(primary)) { primary.clone() } else { covering_span.start().into() }
 }

@@ -17,8 +17,9 @@
 //!
 //! Both shards receive `Stage` at the same time, and both lock their keys. Once both have confirmed, the transaction
 //! has committed: the client gets its response, and this node resolves the parts. If the node dies, the primary finds
-//! all parts staged and comes to the same result. That is also why a missing response is not a reason to abort. The
-//! attempt must then win the race in the primary's log, with `Decide`.
+//! all parts staged and comes to the same result. So if a response is missing, the attempt cannot simply discard the
+//! parts, because the primary may be committing them. It sends `Decide` to abort the transaction, and discards them
+//! only if that is the first `Decide` in the primary's log.
 //!
 //! # Invariants
 //!

@@ -6,6 +6,9 @@
 //! idempotent and best effort, because a leader repeats its `TransactionRecovery` for as long as the part or record
 //! exists.
 //!
+//! In a commit in one round, a part's *witness* is the key to which `CheckStatus` is sent for it. A *receipt* is the
+//! commit record that a part other than the primary's leaves there. `shard/src/locks/lock_table.rs` explains both.
+//!
 //! Invariants:
 //!
 //! - A commit record is removed only after shards that cover all its spans have resolved their parts. A part that

@@ -50,7 +50,8 @@ pub(super) struct StagingPolicy {
     unresponsive_shards: ExpiringSet,
 }
 
-/// Whether a batch may commit in one round at all. An append needs the single entry at which a transaction commits.
+/// Whether a batch may commit in one round at all. It must both read and write its primary key, and be small enough to
+/// be locked. It must have no appends, because their keys contain the version of a `Commit` entry.
 pub(super) fn can_be_staged(Transact { batch, primary, .. }: &Transact) -> bool {
     let key = Span::Key(primary);
     batch.checks.iter().any(|check| check.span().overlaps(&key))
