@@ -7,7 +7,7 @@
 //! If the conditions need rows from disk, a background job evaluates them and the entry is applied again when the
 //! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
 //!
-//! Each step ends in a [`StepResult`]. Only [`StepResult::into_applied`] knows how those are expressed in the released
+//! Each step ends in a [`StepResult`]. Only [`StepResult::into_outcome`] knows how those are expressed in the released
 //! `Answer`, which has no variants for the commit protocol.
 //!
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
@@ -100,7 +100,7 @@ const TABLE_FULL: StepResult = StepResult::Rejected(Refusal::Busy(BusyReason::Lo
 impl StepResult {
     /// Converts to the form from which the replica builds the released [`Answer`]. Coordinators of all releases
     /// interpret these answers, so they must not change.
-    fn into_applied(self, version: u64) -> ApplyOutcome {
+    fn into_outcome(self, version: u64) -> ApplyOutcome {
         match self {
             Self::Applied => ApplyOutcome::Command(CommandResult::Written),
             // A finished answer bypasses the session table, which must not report a write before it has committed.
@@ -141,7 +141,7 @@ impl Applier<'_, '_> {
             self.entry.at,
             self.cx.system.locks.bytes()
         );
-        Some(result.into_applied(self.entry.at.index))
+        Some(result.into_outcome(self.entry.at.index))
     }
 
     /// Executes a step that is within the limits. `changes` are the writes of its part.

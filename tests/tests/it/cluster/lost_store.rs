@@ -53,7 +53,8 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     }
     assert!(begun.elapsed() < GUARD / 2, "four writes took {:?}", begun.elapsed());
     write_and_read(&cluster, 1);
-    let lost = cluster[3].await_line("node 3 is excluded from the cluster: n3 has a different data directory");
+    let lost =
+        cluster[3].await_line("node 3 is excluded from the cluster: n3 has a different data directory");
     assert!(lost.contains("`floe evict 3`, then `floe admit 3`"), "{lost}");
     let status = cluster.stderr_of_failure(&["status"]);
     assert!(status.contains(lost.trim_end()), "{status}");
