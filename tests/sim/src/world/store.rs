@@ -10,7 +10,7 @@
 //! | `tampering` | deletes, corrupts and replaces its files while it is down |
 //! | `checked` | compares each replica's results and rows with those of a memory store |
 //!
-//! The store's threads become events. Each [`Event::Background`] runs one queued task or one compaction step, chosen at
+//! The store's threads become events. Each `Event::Background` runs one queued task or one compaction step, chosen at
 //! random. Flushes, reads and snapshot transfers are disk calls of a core, so they run when those complete.
 //!
 //! Each process draws tiny sizes for its SSTables and caches, so that a few hundred writes cause many compactions.
