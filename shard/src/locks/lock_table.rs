@@ -374,6 +374,11 @@ impl LockTable {
         self.locks.writes.first(Span::Range(key, &[])).is_some()
     }
 
+    /// Whether a part has a read lock on this key or a higher one.
+    pub(crate) fn reads_from(&self, key: &[u8]) -> bool {
+        self.locks.reads.first(Span::Range(key, &[])).is_some()
+    }
+
     /// Merges in the watermarks of a shard that this one absorbs. That shard is frozen, so it has no parts or
     /// records.
     pub(crate) fn absorb(&mut self, other: &Self) {

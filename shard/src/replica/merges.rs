@@ -24,7 +24,12 @@ impl Replica {
             return Err(bad_command(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
         }
 
-        let can_absorb = |start: &[u8], epoch| may_absorb(&self.descriptor, &self.system, start, epoch);
+        // A split can also leave a read lock beyond the shard's end. After a merge, another split would copy its part
+        // into a range that is already resolved, where it would block writers until it is recovered. Only the leader
+        // checks this, because replicas of all releases must agree on whether an `Absorb` entry takes effect.
+        let can_absorb = |start: &[u8], epoch| {
+            may_absorb(&self.descriptor, &self.system, start, epoch) && !self.system.locks.reads_from(start)
+        };
         match request {
             MergeRequest::MayAbsorb(start, epoch) if can_absorb(&start, epoch) => {
                 outbox.reply(id, LeaderReply::Done)

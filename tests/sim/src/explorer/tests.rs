@@ -23,6 +23,14 @@ fn scenarios_pass_and_exercise_every_feature() {
     }
 }
 
+/// A split leaves a read lock that extends beyond the left shard. If that shard absorbs its neighbour and splits again,
+/// the new child gets a copy of the part, in a range that the coordinator has already resolved.
+#[test]
+fn merge_waits_for_read_lock_that_a_split_left_beyond_the_shard() {
+    let numbers = BTreeSet::from([0, 1, 2, 260, 277, 463, 524, 957]);
+    assert_eq!(run(2_659_921, Some(numbers)).violation, None);
+}
+
 #[test]
 fn a_seed_replays_exactly_also_with_all_its_numbers_listed() {
     let mut hashes = BTreeSet::new();
