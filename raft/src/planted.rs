@@ -552,6 +552,8 @@ bugs! {
     SavedFileNotSynced,
     /// The directory entry of a new subdirectory is not synced.
     DirectoryNotSynced,
+    /// A subdirectory that exists already is assumed to be durable.
+    ExistingDirectoryNotSynced,
     /// A WAL write through the page cache is not synced.
     BufferedWriteNotSynced,
     /// The file of a backup's checkpoint is not synced.

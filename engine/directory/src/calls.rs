@@ -4,6 +4,7 @@
 //! Large files are synced piece by piece, because tens of megabytes at once would fill the disk's queue and delay WAL
 //! writes.
 
+use crate::durable_dirs::DurableDirs;
 use crate::reads;
 use crate::zeros::{self, WalWriteStats};
 use floe_os::vfs::{Action, Call, DataPath, File, FileKind, OpenOptions, if_found};
@@ -65,20 +66,6 @@ pub fn disk_error(what: &str, path: &DataPath, error: &io::Error) -> DiskError {
     DiskError { kind: error_kind(error), message: format!("{what} {path}: {error}{remedy}") }
 }
 
-/// Creates a subdirectory and its missing ancestors, and syncs the parent of each one.
-fn make_dirs(dir: &DataPath) -> Result<(), DiskError> {
-    if dir.is_root() || dir.is_dir() {
-        return Ok(());
-    }
-    // The WAL must not continue in a new directory if its old one has been moved away.
-    dir.check_present().map_err(|error| disk_error("creating directory", dir, &error))?;
-    make_dirs(&dir.parent())?;
-    // Another core may create it first. That may not have synced the parent yet, so the sync is still needed.
-    dir.create_dir_all().map_err(|error| disk_error("creating directory", dir, &error))?;
-    if_planted!(Bug::DirectoryNotSynced => return Ok(()));
-    sync_dir(&dir.parent())
-}
-
 fn sync_dir(dir: &DataPath) -> Result<(), DiskError> {
     dir.sync().map_err(|error| disk_error("syncing directory", dir, &error))
 }
@@ -86,6 +73,7 @@ fn sync_dir(dir: &DataPath) -> Result<(), DiskError> {
 /// Carries out the disk calls of one core. Several threads may use it at once.
 pub struct DiskExecutor {
     root: DataPath,
+    durable_dirs: DurableDirs,
     /// Statistics of the core's WAL writes, which pace the preallocation of new segments.
     wal_writes: WalWriteStats,
     /// Set when the core has ended, so that calls stop waiting for a file descriptor or for free space.
@@ -96,6 +84,7 @@ impl DiskExecutor {
     pub fn new(root: &DataPath) -> Self {
         Self {
             root: root.clone(),
+            durable_dirs: DurableDirs::default(),
             wal_writes: WalWriteStats::default(),
             has_core_ended: AtomicBool::new(false),
         }
@@ -147,7 +136,7 @@ impl DiskExecutor {
                 self.retry_while_out_of_descriptors(|| reads::list(&dir).map_err(fail)).map(DiskDone::Listed)
             }
             DiskCall::Create { path, len } => {
-                done(self.retry_while_out_of_descriptors(|| create(&self.path(&path), len, &self.wal_writes)))
+                done(self.retry_while_out_of_descriptors(|| self.create_zeroed(&self.path(&path), len)))
             }
             DiskCall::Rename { from, to } => {
                 let old = self.path(&from);
@@ -175,7 +164,7 @@ impl DiskExecutor {
             }
             DiskCall::Save { path, data, is_long } => {
                 let path = self.path(&path);
-                let file = self.retry_while_out_of_descriptors(|| create_empty(&path))?;
+                let file = self.retry_while_out_of_descriptors(|| self.create_empty(&path))?;
                 save(&path, file, data, is_long).map(DiskDone::Saved)
             }
             DiskCall::Serialize { path, data } => {
@@ -188,12 +177,18 @@ impl DiskExecutor {
             }
         }
     }
-}
 
-fn create(path: &DataPath, len: u64, wal_writes: &WalWriteStats) -> Result<(), DiskError> {
-    let file = create_empty(path)?;
-    let created = zeros::fill(path, len, wal_writes).and_then(|()| file.sync_data());
-    created.map_err(|error: io::Error| disk_error("creating", path, &error))
+    fn create_zeroed(&self, path: &DataPath, len: u64) -> Result<(), DiskError> {
+        let file = self.create_empty(path)?;
+        let created = zeros::fill(path, len, &self.wal_writes).and_then(|()| file.sync_data());
+        created.map_err(|error: io::Error| disk_error("creating", path, &error))
+    }
+
+    fn create_empty(&self, path: &DataPath) -> Result<File, DiskError> {
+        let dir = path.parent();
+        self.durable_dirs.ensure(&dir).map_err(|error| disk_error("creating directory", &dir, &error))?;
+        path.create().map_err(|error| disk_error("creating", path, &error))
+    }
 }
 
 pub fn remove(path: &DataPath) -> Result<(), DiskError> {
@@ -210,12 +205,6 @@ fn write(path: &DataPath, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         file.sync_data()
     });
     written.map_err(|error| disk_error(&format!("writing at {offset} of"), path, &error))
-}
-
-fn create_empty(path: &DataPath) -> Result<File, DiskError> {
-    // Trying the file first would save a call, but its error would count against the node's health.
-    make_dirs(&path.parent())?;
-    path.create().map_err(|error| disk_error("creating", path, &error))
 }
 
 fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_temporary: bool) -> Result<u64, DiskError> {

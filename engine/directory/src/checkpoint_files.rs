@@ -11,6 +11,7 @@
 //! Invariant: a checkpoint's file is durably removed before the LSM tree that it refers to. Otherwise the file
 //! could survive a crash and later refer to a different tree.
 
+use crate::durable_dirs::DurableDirs;
 use floe_core::views::MaintenanceError;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::MachineFactory;
@@ -26,7 +27,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 const DIR: &str = "checkpoints";
 /// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
@@ -56,7 +56,7 @@ enum CheckpointError {
 /// The files of a node's checkpoints.
 pub struct CheckpointFiles {
     dir: DataPath,
-    is_dir_durable: AtomicBool,
+    durable_dirs: DurableDirs,
     cells: Arc<ReadCells>,
     saved: Mutex<BTreeMap<u64, SavedCheckpoint>>,
     threads: Arc<Pool>,
@@ -69,7 +69,7 @@ impl CheckpointFiles {
         let threads = Pool::new("floe-checkpoint", THREADS_MAX);
         let files = Arc::new(Self {
             dir: node_dir.join(DIR),
-            is_dir_durable: AtomicBool::new(false),
+            durable_dirs: DurableDirs::default(),
             cells: cells.clone(),
             saved: Mutex::default(),
             threads,
@@ -157,11 +157,7 @@ impl CheckpointFiles {
         state.ok_or_else(|| io::Error::other("the state machine doesn't flush"))?.write(&mut body)?;
         machine.flush_ended();
 
-        if !self.is_dir_durable.load(Ordering::Relaxed) || !self.dir.exists() {
-            self.dir.create_dir_all()?;
-            self.dir.parent().sync()?;
-            self.is_dir_durable.store(true, Ordering::Relaxed);
-        }
+        self.durable_dirs.ensure(&self.dir)?;
         let bytes = encode_dump(head, &body.into());
         if_planted!(Bug::CheckpointNotSynced => return path.write(&bytes));
         path.write_synced(&bytes)?;

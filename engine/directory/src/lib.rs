@@ -10,6 +10,7 @@
 //! | `notes`, `cluster_notes`, `peers` | the small files with what a node knows about its cluster |
 //! | `checkpoint_files` | the states of shards that a running backup needs, even after a restart |
 //! | `calls`, `reads`, `zeros` | carry out a [`floe_wal::disk::DiskCall`] |
+//! | `durable_dirs` | creates subdirectories so that they survive a power failure |
 //! | `open_segments` | the cache of WAL files that are open for direct writes |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
@@ -19,6 +20,7 @@
 pub mod calls;
 pub mod checkpoint_files;
 pub mod cluster_notes;
+mod durable_dirs;
 pub mod lock;
 mod machine_kind;
 pub mod notes;

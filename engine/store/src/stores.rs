@@ -108,6 +108,9 @@ impl Stores {
         let dir = dir.join(DIR);
         if !dir.is_dir() {
             dir.create_dir()?;
+        }
+        // The process that created the directory may have been killed before it synced the name.
+        if !dir.is_read_only() {
             dir.parent().sync()?;
         }
 

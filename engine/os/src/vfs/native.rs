@@ -34,11 +34,16 @@ impl Native {
         let missing =
             dir.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).count();
         fs::create_dir_all(dir)?;
-        for parent in dir.ancestors().skip(1).take(missing) {
-            match File::open(Path::new(".").join(parent)) {
+        // An existing directory may have just been created, by an operator or by a process that was then killed.
+        let mut parent = dir.to_owned();
+        for _ in 0..missing.max(1) {
+            parent.push("..");
+            match File::open(&parent).and_then(|parent| parent.sync_all()) {
                 // A user may be allowed to create entries in a directory without being allowed to read it.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                opened => opened?.sync_all()?,
+                // The parent of a mount point may be on a file system that is read-only or has no syncs.
+                Err(_) if missing == 0 => {}
+                synced => synced?,
             }
         }
         Self::open(dir)

@@ -40,3 +40,11 @@ fn restart_keeps_the_checkpoints_of_the_newest_backup() {
     plan.configure(None, None);
     assert_eq!(run(plan).failure, None);
 }
+
+/// The sync that should make the new directory `dump` durable fails, and the next snapshot finds the directory.
+#[test]
+fn snapshot_survives_power_cut_after_failed_sync_of_its_directory() {
+    let mut plan = RunPlan::draw(26010);
+    plan.configure(None, Some(true));
+    assert_eq!(run(plan).failure, None);
+}

@@ -1,6 +1,6 @@
 //! Decides what is left on a disk after a process crash or a power failure. The header of `disk.rs` has the rules.
 
-use super::{Disk, DiskCall, DiskPath, PendingCall};
+use super::{Disk, DiskCall, DiskPath, PendingCall, parent};
 use crate::world::content::{Content, SECTOR_U64, serialize};
 use std::path::Path;
 
@@ -94,11 +94,23 @@ impl Disk {
         if self.random.percent(25) {
             return;
         }
+        if !self.dirs.contains(parent(path)) {
+            return self.leave_unsynced_dir(parent(path));
+        }
         let mut content = content.unwrap_or_default();
         content.len = self.random.between(0, content.len);
         let last = content.len.div_ceil(SECTOR_U64);
         content.sectors.retain(|sector, _| *sector < last);
         self.replace(path, content);
+    }
+
+    /// Creates the first missing directory of a path, as a call does that ends before it has synced the parent.
+    fn leave_unsynced_dir(&mut self, dir: &str) {
+        if !self.dirs.contains(parent(dir)) {
+            return self.leave_unsynced_dir(parent(dir));
+        }
+        self.dirs.insert(dir.into());
+        self.unsynced_dirs.insert(dir.into());
     }
 
     /// Simulates a power failure: each sector and each directory change that is not durable either survives or is

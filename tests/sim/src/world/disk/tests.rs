@@ -55,6 +55,20 @@ fn completed_write_in_synced_directory_survives_power_cut() {
     }
 }
 
+/// Another core, or a process that was killed, has created the directories but has not synced their parents.
+#[test]
+fn file_in_directory_that_someone_else_created_survives_power_cut() {
+    for seed in 0..50 {
+        let mut fixture = TestDisk::new(seed);
+        fixture.disk.with_data_directory(|root, _| root.join("wal/0").create_dir_all()).unwrap();
+        for call in [create("wal/0/a"), sync("wal/0"), write("wal/0/a", 7, 4)] {
+            fixture.call(call).unwrap();
+        }
+        fixture.disk.crash(Crash::Power);
+        assert_eq!(fixture.content("wal/0/a"), Some(vec![7; 4 * BLOCK].into()), "seed {seed}");
+    }
+}
+
 #[test]
 fn write_in_flight_may_land_fully_partly_or_not_at_all() {
     let mut torn = 0;
