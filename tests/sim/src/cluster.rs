@@ -339,7 +339,7 @@ impl Cluster {
     fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Reply) {
         let now = self.world.queue.now();
         let me = CoreAddr { node: self.world.nodes[node].id, core };
-        self.world.trace.record_on_core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
+        self.world.trace.record_on_core(now, me, &[6, id.0], || format!("-> response {} {answer:?}", id.0));
         let Some(process) = &mut self.world.nodes[node].process else { return };
         match process.cores[usize::from(core)].clients.remove(&id) {
             Some((client, class)) => {
@@ -355,8 +355,8 @@ impl Cluster {
                 self.world.queue.after(after, event);
             }
             None => self.world.record_violation(Violation::new(
-                "one answer",
-                format!("{me} answered request {} twice, or it was never sent: {answer:?}", id.0),
+                "one response",
+                format!("{me} responded to request {} twice, or it was never sent: {answer:?}", id.0),
             )),
         }
     }

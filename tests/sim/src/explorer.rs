@@ -7,23 +7,22 @@
 //!
 //! A scenario has a few shards, keys and clients, and two nodes. It runs in two phases:
 //!
-//! 1. The calls run while the scheduler disturbs them. The invariants are checked after every turn of a leader. All
+//! 1. The calls run while the scheduler injects faults. The invariants are checked after every turn of a leader. All
 //!    calls must end, and all locks and frozen shards must disappear without any help.
-//! 2. Without disturbances, a transaction must read the committed state and commit, and all watches must catch up.
+//! 2. Without faults, a transaction must read the committed state and commit, and all watches must catch up.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `scenario` | what a seed decides before the run |
-//! | `scheduler` | orders all events, and draws the disturbances |
+//! | `scheduler` | orders all events, and draws the faults |
 //! | `calls` | the clients' operations |
 //! | `node`, `port` | a node's coordinator and routing table, and how futures reach the scheduler |
 //! | `requests` | carries requests and responses, and retries like a core's router |
 //! | `leader`, `log` | one shard, and what survives a change of its leader |
 //! | `operator` | splits, merges, and repetitions of background tasks |
-//! | `effects` | tells the checkers when each write takes effect |
+//! | `write_observer` | tells the checkers when each write takes effect |
 
 mod calls;
-mod effects;
 mod leader;
 mod log;
 mod node;
@@ -34,17 +33,18 @@ mod scenario;
 mod scheduler;
 #[cfg(test)]
 mod tests;
+mod write_observer;
 
-pub use scenario::{NUMBERS, Scenario};
+pub use scenario::{NUMBER_LIMIT, Scenario};
 
-use self::effects::Effects;
-use self::leader::{Input, Leader, Turn};
+use self::leader::{Input, Leader, TurnOutput};
 use self::node::Node;
-use self::operator::{Goal, Operator, Task};
-use self::port::{Mail, Mailbox};
+use self::operator::{BoundaryChange, Operator, Task};
+use self::port::{PortEvent, SharedState};
 use self::requests::{Message, Requests};
 use self::scenario::Features;
-use self::scheduler::{Disturbance, Lane, Scheduler, Target};
+use self::scheduler::{Lane, ScenarioFault, Scheduler, Target};
+use self::write_observer::WriteObserver;
 use crate::checker::Violation;
 use crate::checker::protocol::ProtocolChecker;
 use crate::world::clock::SEC;
@@ -59,8 +59,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const NODES: usize = 2;
-/// How long a phase may last after its last disturbance. An optimistic lock whose release was lost stays for 30 s.
-const TIMEOUT_NS: Nanos = 90 * SEC;
+/// How long a phase may last after its last fault. An optimistic lock whose release was lost stays for 30 s.
+const PHASE_TIMEOUT_NS: Nanos = 90 * SEC;
 
 /// The result of a scenario.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub type Counts = BTreeMap<&'static str, u64>;
 
 enum Event {
     /// The client with this number starts.
-    Client(u64),
+    StartClient(u64),
     /// A future's timer fires.
     Wake(Arc<Slot>, Reply),
     Message(Message),
@@ -89,30 +89,30 @@ enum Event {
     Turn(ShardId),
     /// A leader's timer fires.
     Tick(ShardId),
-    /// A node hears of a shard's new range.
-    Learn(usize, Descriptor),
+    /// A node learns a shard's new range.
+    LearnRange(usize, Descriptor),
     Task(usize, Task),
-    /// The operator works towards a goal, with this many tries left.
-    Goal(Goal, u32),
-    Disturbance(Disturbance),
-    /// Only advances the time, to the end of a disturbance.
-    Nothing,
+    /// The operator orders a split or a merge, with this many attempts left.
+    BoundaryChange(BoundaryChange, u32),
+    Fault(ScenarioFault),
+    /// Only advances the time, to the end of a fault.
+    AdvanceClock,
 }
 
 struct Explorer {
     features: Features,
     scheduler: Scheduler,
-    mailbox: Arc<Mailbox>,
+    shared: Arc<SharedState>,
     nodes: [Node; NODES],
     leaders: BTreeMap<ShardId, Leader>,
     requests: Requests,
     operator: Operator,
     invariants: ProtocolChecker,
-    effects: Effects,
+    write_observer: WriteObserver,
     files: MachineFiles,
     machines: MachineFactory,
     /// The number of clients that have not ended.
-    open_clients: u64,
+    running_clients: u64,
 }
 
 /// Runs a scenario.
@@ -122,9 +122,9 @@ pub fn explore(scenario: &Scenario) -> Report {
     let mut explorer = Explorer::new(scenario);
     let violation = explorer.run(scenario).err();
     let mut counts = explorer.scheduler.counts.clone();
-    counts.insert("commits", explorer.mailbox.checkers().committed.moment() as u64);
-    counts.insert("snapshots", explorer.mailbox.checkers().snapshots);
-    counts.insert("watch events", explorer.mailbox.checkers().events);
+    counts.insert("commits", explorer.shared.checkers().committed.moment() as u64);
+    counts.insert("snapshots", explorer.shared.checkers().snapshots);
+    counts.insert("watch events", explorer.shared.checkers().events);
     let hash = explorer.scheduler.hash();
     explorer.drop_futures();
     Report { hash, counts, violation }
@@ -134,20 +134,20 @@ impl Explorer {
     fn new(scenario: &Scenario) -> Self {
         let features = Features::draw(scenario.seed);
         let shards = pre_split(&[NodeId(1)], features.shards, 1);
-        let mailbox = Mailbox::new(&features);
+        let shared = SharedState::new(&features);
         let files = MachineFiles::default();
         let mut explorer = Self {
             scheduler: Scheduler::new(scenario, &features),
-            nodes: std::array::from_fn(|index| Node::new(index, &features, &shards, &mailbox)),
+            nodes: std::array::from_fn(|index| Node::new(index, &features, &shards, &shared)),
             leaders: BTreeMap::new(),
             requests: Requests::default(),
             operator: Operator::new(&shards),
             invariants: ProtocolChecker::default(),
-            effects: Effects::default(),
+            write_observer: WriteObserver::default(),
             machines: ModelStore::factory(&files, u64::MAX),
-            open_clients: 0,
+            running_clients: 0,
             features,
-            mailbox,
+            shared,
             files,
         };
         explorer.scheduler.print(|| explorer.features.to_string());
@@ -162,11 +162,11 @@ impl Explorer {
 
     fn run(&mut self, scenario: &Scenario) -> Result<(), Violation> {
         for number in (0..self.features.clients).filter(|number| scenario.includes(*number)) {
-            self.open_clients += 1;
-            self.scheduler.at(self.features.start_of(number), Event::Client(number));
+            self.running_clients += 1;
+            self.scheduler.schedule_at(self.features.client_start_time(number), Event::StartClient(number));
         }
         self.run_until_quiet()?;
-        self.scheduler.stop_disturbing();
+        self.scheduler.stop_faults();
         self.begin_final_calls();
         self.run_until_quiet()
     }
@@ -174,43 +174,46 @@ impl Explorer {
     fn run_until_quiet(&mut self) -> Result<(), Violation> {
         let began_at = self.scheduler.now();
         loop {
-            self.take_mail();
-            if let Some(violation) = self.mailbox.checkers().committed.violation.take() {
+            self.drain_port_events();
+            if let Some(violation) = self.shared.checkers().committed.violation.take() {
                 return Err(violation);
             }
             let Some(unfinished) = self.unfinished_work() else { return Ok(()) };
-            let is_late = self.scheduler.now() > began_at.max(self.scheduler.disturbed_until()) + TIMEOUT_NS;
+            let has_timed_out =
+                self.scheduler.now() > began_at.max(self.scheduler.faults_end_at()) + PHASE_TIMEOUT_NS;
             let event = match self.scheduler.pop() {
-                Some(event) if !is_late => event,
+                Some(event) if !has_timed_out => event,
                 _ => return Err(Violation::new(unfinished, self.invariants.to_string())),
             };
-            self.mailbox.set_time(self.scheduler.now());
+            self.shared.set_time(self.scheduler.now());
             self.handle(event)?;
         }
     }
 
     /// Returns the property that would be violated if the scenario stayed in this state forever.
     fn unfinished_work(&self) -> Option<&'static str> {
-        if self.open_clients > 0 || self.requests.has_open() {
-            Some("one answer")
+        if self.running_clients > 0 || self.requests.has_pending() {
+            Some("one response")
         } else if self.invariants.has_locks() {
-            Some("locks stay")
+            Some("locks are released")
         } else if self.invariants.has_frozen_shard() {
-            Some("frozen shard stays")
+            Some("frozen shards are merged")
+        } else if self.operator.has_changes_in_progress() || self.scheduler.has_active_fault() {
+            Some("liveness")
         } else {
-            (self.operator.has_goals() || self.scheduler.is_disturbing()).then_some("liveness")
+            None
         }
     }
 
     fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
-            Event::Client(number) => self.start_client(number),
+            Event::StartClient(number) => self.start_client(number),
             Event::Wake(slot, reply) => slot.answer(reply),
             Event::Message(message) => self.on_message(message),
             Event::Input(shard, incarnation, input) if self.leaders[&shard].incarnation == incarnation => {
                 self.deliver(shard, input)
             }
-            Event::Input(..) | Event::Nothing => {}
+            Event::Input(..) | Event::AdvanceClock => {}
             Event::Turn(shard) => return self.turn(shard),
             Event::Tick(shard) => {
                 let now = self.scheduler.now();
@@ -218,27 +221,31 @@ impl Explorer {
                     self.request_turn(shard);
                 }
             }
-            Event::Learn(node, descriptor) => self.learn(node, &descriptor),
+            Event::LearnRange(node, descriptor) => self.learn_range(node, &descriptor),
             Event::Task(node, task) => self.nodes[node].run(task),
-            Event::Goal(goal, tries) => self.pursue(goal, tries),
-            Event::Disturbance(disturbance) => self.disturb(disturbance),
+            Event::BoundaryChange(change, attempts_left) => {
+                self.advance_boundary_change(change, attempts_left)
+            }
+            Event::Fault(fault) => self.inject_fault(fault),
         }
         Ok(())
     }
 
     /// Schedules what the futures have asked for since the last event.
-    fn take_mail(&mut self) {
-        while let Some(mail) = self.mailbox.pop() {
-            match mail {
-                Mail::Request(request) => self.send(request),
-                Mail::Served(id, node, reply) => self.respond(id, Target::Node(node), reply),
-                Mail::Sleep { node, until, slot, reply } => {
-                    self.scheduler.timer(Lane::of_node(node, "sleep"), until, Event::Wake(slot, reply))
-                }
+    fn drain_port_events(&mut self) {
+        while let Some(event) = self.shared.pop() {
+            match event {
+                PortEvent::Request(request) => self.send(request),
+                PortEvent::Served(id, node, reply) => self.respond(id, Target::Node(node), reply),
+                PortEvent::Sleep { node, until, slot, reply } => self.scheduler.schedule_timer(
+                    Lane::of_node(node, "sleep"),
+                    until,
+                    Event::Wake(slot, reply),
+                ),
                 // The placement driver rejects such a boundary.
-                Mail::SplitAt(key) if key.len() > floe_shard::KEY_BYTES_MAX => {}
-                Mail::SplitAt(key) => self.adopt_goal(Goal::Split(key)),
-                Mail::ClientEnded => self.open_clients -= 1,
+                PortEvent::SplitAt(key) if key.len() > floe_shard::KEY_BYTES_MAX => {}
+                PortEvent::SplitAt(key) => self.start_boundary_change(BoundaryChange::Split(key)),
+                PortEvent::ClientEnded => self.running_clients -= 1,
             }
         }
     }
@@ -246,7 +253,7 @@ impl Explorer {
     fn add_leader(&mut self, shard: ShardId, node: usize) -> &mut Leader {
         let leader = Leader::new(shard, &self.nodes[node], &self.features, self.scheduler.now());
         // Observe it while it is empty, so that a split child's first snapshot does not explain a gap in a watch.
-        leader.report_gap_causes(&mut self.mailbox.checkers().gap_causes);
+        leader.report_gap_causes(&mut self.shared.checkers().gap_causes);
         self.leaders.entry(shard).or_insert(leader)
     }
 
@@ -262,7 +269,7 @@ impl Explorer {
 
     fn request_turn(&mut self, shard: ShardId) {
         if !std::mem::replace(&mut self.leader(shard).has_turn_scheduled, true) {
-            self.scheduler.soon(Lane::of_shard(shard, "turn"), Event::Turn(shard));
+            self.scheduler.schedule_soon(Lane::of_shard(shard, "turn"), Event::Turn(shard));
         }
     }
 
@@ -271,13 +278,14 @@ impl Explorer {
         let leader = self.leader(shard);
         let node = leader.node;
         let incarnation = leader.incarnation;
-        let Turn { replies, completions, tasks, split_events, has_work, timer } = leader.turn(now);
+        let TurnOutput { replies, completions, tasks, split_events, has_work, timer } = leader.turn(now);
 
         for (id, reply) in replies {
             self.respond(id, Target::Shard(shard), reply);
         }
         for (kind, input) in completions {
-            self.scheduler.soon(Lane::of_shard(shard, kind), Event::Input(shard, incarnation, input));
+            self.scheduler
+                .schedule_soon(Lane::of_shard(shard, kind), Event::Input(shard, incarnation, input));
         }
         for task in tasks {
             self.start_task(shard, node, task);
@@ -289,15 +297,15 @@ impl Explorer {
             self.request_turn(shard);
         }
         if let Some(at) = timer {
-            self.scheduler.timer(Lane::of_shard(shard, "timer"), at, Event::Tick(shard));
+            self.scheduler.schedule_timer(Lane::of_shard(shard, "timer"), at, Event::Tick(shard));
         }
 
-        let checkers = &mut *self.mailbox.checkers();
+        let checkers = &mut *self.shared.checkers();
         if self.features.has_watches() {
             self.leaders[&shard].report_gap_causes(&mut checkers.gap_causes);
         }
         for applied in self.files.take_applied() {
-            self.effects.on_applied(now, applied, self.mailbox.swept_through(), checkers);
+            self.write_observer.on_applied(now, applied, self.shared.swept_through(), checkers);
         }
         self.invariants.observe_leader(shard, &self.leaders[&shard].multi);
         self.invariants.check()
@@ -306,9 +314,12 @@ impl Explorer {
     fn on_split_event(&mut self, shard: ShardId, node: usize, event: SplitEvent) {
         match event {
             SplitEvent::Range(descriptor) => {
-                self.learn(node, &descriptor);
+                self.learn_range(node, &descriptor);
                 let other = (node + 1) % NODES;
-                self.scheduler.soon(Lane::of_node(other, "ranges"), Event::Learn(other, descriptor.clone()));
+                self.scheduler.schedule_soon(
+                    Lane::of_node(other, "ranges"),
+                    Event::LearnRange(other, descriptor.clone()),
+                );
                 self.on_range_applied(&descriptor);
             }
             SplitEvent::Half(half) => {
@@ -328,12 +339,12 @@ impl Explorer {
     }
 
     /// Updates a node's routing table, and has the node destroy the shards that a merge has ended.
-    fn learn(&mut self, node: usize, descriptor: &Descriptor) {
+    fn learn_range(&mut self, node: usize, descriptor: &Descriptor) {
         self.nodes[node].cells.routing_table.learn([descriptor]);
-        let is_ended = |leader: &&Leader| {
+        let is_merged_away = |leader: &&Leader| {
             leader.node == node && leader.descriptor().is_some_and(|own| descriptor.supersedes(own))
         };
-        for shard in Vec::from_iter(self.leaders.values().filter(is_ended).map(|leader| leader.shard)) {
+        for shard in Vec::from_iter(self.leaders.values().filter(is_merged_away).map(|leader| leader.shard)) {
             self.request_turn(shard);
         }
     }
@@ -348,8 +359,8 @@ impl Explorer {
         }
         loop {
             // A future that is dropped may still send requests, for example to release its locks.
-            while let Some(mail) = self.mailbox.pop() {
-                slots.extend(mail.into_slot());
+            while let Some(event) = self.shared.pop() {
+                slots.extend(event.into_slot());
             }
             let Some(slot) = slots.pop() else { return };
             slot.redirect(drop);

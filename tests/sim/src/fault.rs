@@ -160,10 +160,10 @@ impl Cluster {
     /// Injects the fault that was waiting for a candidate. `None` means that the wait has timed out.
     pub(crate) fn inject_at_candidate(&mut self, candidate: Option<usize>) {
         let is_candidate = |node: usize| self.world.roles(node).contains(&Role::Candidate);
-        let may_strike = self.world.faults_enabled
+        let may_inject = self.world.faults_enabled
             && self.injector.multi_stage_fault.is_none()
             && candidate.is_none_or(is_candidate);
-        if may_strike && let Some(kind) = self.injector.fault_awaiting_candidate.take() {
+        if may_inject && let Some(kind) = self.injector.fault_awaiting_candidate.take() {
             let node = candidate.unwrap_or_else(|| self.world.random.index(self.world.nodes.len()));
             self.inject_fault_at(kind, node);
         }
@@ -196,7 +196,7 @@ impl Cluster {
         if !kind.has_precondition() {
             self.world.count_fault(kind, node);
         }
-        self.world.trace.note(now, &[20, kind as u64, node as u64, duration_ns], || {
+        self.world.trace.record(now, &[20, kind as u64, node as u64, duration_ns], || {
             format!("fault {kind:?}, node {}, for {} us", node + 1, duration_ns / 1000)
         });
 
@@ -291,7 +291,7 @@ impl Cluster {
     /// corruption, or if it has a broken replica or one that cannot be repaired.
     pub fn heal(&mut self) {
         let now = self.now();
-        self.world.trace.note(now, &[21], || "heal".into());
+        self.world.trace.record(now, &[21], || "heal".into());
         self.world.faults_enabled = false;
         end_tuning(&mut self.world);
         self.injector.fault_awaiting_candidate = None;
@@ -371,9 +371,10 @@ fn resolve_target(world: &mut World, kind: FaultKind, node: usize) -> usize {
         }
         kind if kind.destroys_data() => {
             // Only a minority of a shard's replicas may lose data. Beyond that, strike a node that already has.
-            let may_be_another = world.damaged.len() < world.plan.replication.saturating_sub(1) / 2;
-            let first = world.damaged.first().copied().unwrap_or(node);
-            if may_be_another || world.damaged.contains(&node) { node } else { first }
+            let may_be_another =
+                world.nodes_with_data_loss.len() < world.plan.replication.saturating_sub(1) / 2;
+            let first = world.nodes_with_data_loss.first().copied().unwrap_or(node);
+            if may_be_another || world.nodes_with_data_loss.contains(&node) { node } else { first }
         }
         _ => node,
     }
@@ -436,11 +437,11 @@ fn corrupt_disk(
         return; // A starting node has already read some data intact, and would blame what precedes it.
     }
     if let Some(path) = world.nodes[node].disk.corrupt(corruption) {
-        world.damaged.insert(node);
+        world.nodes_with_data_loss.insert(node);
         world.count_fault(kind, node);
         world
             .trace
-            .note(now, &[24, node as u64], || format!("{corruption:?} in {path} of node {}", node + 1));
+            .record(now, &[24, node as u64], || format!("{corruption:?} in {path} of node {}", node + 1));
         if path.starts_with("dump/") && world.random.percent(50) {
             // Restart the node now, because otherwise a newer snapshot would replace this one before it is
             // read.

@@ -521,7 +521,7 @@ impl RunPlan {
     }
 
     /// Makes nodes join and leave, and replicas move. These faults replace manual membership changes and the other
-    /// faults that cause permanent damage.
+    /// faults that cause permanent data loss.
     pub fn make_elastic(&mut self) {
         if std::mem::replace(&mut self.meta, MetaShardMode::Elastic) == MetaShardMode::Elastic {
             return;

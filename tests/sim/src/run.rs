@@ -233,8 +233,8 @@ impl Cluster {
             let now = self.now();
             let waiting: Vec<_> =
                 self.workload.clients.waiting().map(|(id, since)| (id, (now - since) / MS)).collect();
-            let detail = format!("operations (client, age in ms) without an answer: {waiting:?}");
-            return Err(Violation::new("one answer", detail));
+            let detail = format!("operations (client, age in ms) without a response: {waiting:?}");
+            return Err(Violation::new("one response", detail));
         }
 
         if !self.world.plan.allows_unknown_outcomes && self.workload.clients.counts.unknown_in_time > 0 {
@@ -323,7 +323,7 @@ impl Cluster {
                 .map(|node| node.disk.machine_files.checkpoints_restored())
                 .sum(),
             expiries: self.workload.clients.durability.expiries.get(),
-            refused_at_bound: self.workload.clients.durability.refused_at_bound.get(),
+            rejected_by_session_table: self.workload.clients.durability.rejected_by_session_table.get(),
             ..self.world.rare_events
         }
     }

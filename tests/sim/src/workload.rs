@@ -236,7 +236,7 @@ impl Workload {
     ) -> ClientId {
         let client = self.next_operator_client();
         let now = world.now();
-        world.trace.note(now, &[25, shard.0, changes.len() as u64], || {
+        world.trace.record(now, &[25, shard.0, changes.len() as u64], || {
             format!("ask node {} for members of {shard}: {changes:?}, force {force}", node + 1)
         });
         let leaving = changes.iter().filter(|change| change.to != Seat::Voter);

@@ -76,7 +76,7 @@ pub struct World {
     pub(crate) registry: Option<Arc<Registry>>,
     pub(crate) faults_enabled: bool,
     /// The nodes whose disks may have lost durable data. They are few enough for every shard to keep a quorum.
-    pub(crate) damaged: BTreeSet<usize>,
+    pub(crate) nodes_with_data_loss: BTreeSet<usize>,
     pub(crate) disaster_phase: DisasterPhase,
     /// The trace of the run.
     pub trace: Trace,
@@ -132,7 +132,7 @@ impl World {
             shards,
             registry: None,
             faults_enabled: false,
-            damaged: BTreeSet::new(),
+            nodes_with_data_loss: BTreeSet::new(),
             disaster_phase: DisasterPhase::default(),
             trace: Trace::new(plan.prints),
             faults: Coverage::default(),
@@ -163,7 +163,7 @@ impl World {
     /// Records a violation. Only the first one is kept.
     pub(crate) fn record_violation(&mut self, violation: Violation) {
         let now = self.now();
-        self.trace.note(now, &[0xBAD], || format!("VIOLATION {violation}"));
+        self.trace.record(now, &[0xBAD], || format!("VIOLATION {violation}"));
         self.violation.get_or_insert(violation);
     }
 
@@ -181,7 +181,7 @@ impl World {
 
     /// Whether this run may corrupt disks, and so permanently lose acknowledged data on some nodes.
     pub(crate) fn may_corrupt_disks(&self) -> bool {
-        self.plan.faults.iter().any(|(kind, _)| kind.destroys_data()) || !self.damaged.is_empty()
+        self.plan.faults.iter().any(|(kind, _)| kind.destroys_data()) || !self.nodes_with_data_loss.is_empty()
     }
 
     fn is_older(&self, node: usize) -> bool {
@@ -204,7 +204,8 @@ impl World {
     }
 
     pub(crate) fn is_lost_node(&self, node: NodeId) -> bool {
-        self.nodes.get(index(node)).is_none_or(|node| node.is_retired) || self.damaged.contains(&index(node))
+        self.nodes.get(index(node)).is_none_or(|node| node.is_retired)
+            || self.nodes_with_data_loss.contains(&index(node))
     }
 
     fn accepts_clients(&self, node: usize) -> bool {

@@ -75,7 +75,7 @@ pub struct DurabilityChecker {
     /// The number of expiry entries that ended sessions, over all replays.
     pub expiries: Cell<u64>,
     /// The number of committed writes that a full session table rejected, over all replays.
-    pub refused_at_bound: Cell<u64>,
+    pub rejected_by_session_table: Cell<u64>,
 }
 
 impl DurabilityChecker {
@@ -278,7 +278,7 @@ impl DurabilityChecker {
             // at most one did.
             if is_routed_correctly && stamp.is_none_or(|stamp| position.results.recall(stamp).is_none()) {
                 if stamp.is_some_and(|stamp| !position.results.admit(stamp)) {
-                    self.refused_at_bound.update(|count| count + 1);
+                    self.rejected_by_session_table.update(|count| count + 1);
                     continue;
                 }
                 let is_written = replayed.execute(index, command, &sent.intent);

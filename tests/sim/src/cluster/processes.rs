@@ -40,7 +40,7 @@ impl Cluster {
         };
         let Node { id, incarnation, .. } = self.world.nodes[node];
         let cores = process.cores.len() as u16;
-        self.world.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
+        self.world.trace.record(now, &[1, id.0, incarnation, u64::from(cores)], || {
             format!("start {id}, {cores} cores, incarnation {incarnation}")
         });
         if process.store.is_some() {

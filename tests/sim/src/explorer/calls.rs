@@ -1,8 +1,8 @@
 //! The calls of a scenario. Apart from the sweep, they are the random operations of the cluster simulator's clients,
 //! without those that follow a script.
 
-use super::port::{ExplorerPort, Mail};
-use super::scenario::{CLIENTS_MAX, Features, random_for};
+use super::port::{ExplorerPort, PortEvent};
+use super::scenario::{CLIENTS_MAX, Features, derive_random};
 use super::{Explorer, NODES};
 use crate::workload::transactions::workload::start;
 use crate::workload::transactions::{ClientPort, buffering, calls, consumers, expiry, queue, rare, workload};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 /// One in this many scenarios ends with many calls that contend for two keys. That costs as much as several scenarios.
-const SCENARIOS_PER_CROWD: u64 = 50;
+const CONTENTION_ONE_IN: u64 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallKind {
@@ -38,20 +38,20 @@ pub(super) enum CallKind {
     /// Writes rows, and renews one while they expire.
     Expiry,
     /// A transaction that reads its own writes, and undoes some of them.
-    Buffering,
+    ReadOwnWrites,
     /// A read-only transaction on a snapshot.
     SnapshotTransaction,
     /// A batch with a mutation, for one shard.
     MutatingBatch,
     /// A transaction with up to thousands of range deletes.
-    ManyRanges,
+    ManyRangeDeletes,
 }
 
 impl CallKind {
     pub const WRITERS: [Self; 3] = [Self::Transaction, Self::RetriedTransaction, Self::Batch];
     pub const READERS: [Self; 5] =
         [Self::Transaction, Self::Read, Self::Snapshot, Self::Snapshot, Self::Watch];
-    pub const RARE: [Self; 3] = [Self::Buffering, Self::SnapshotTransaction, Self::MutatingBatch];
+    pub const RARE: [Self; 3] = [Self::ReadOwnWrites, Self::SnapshotTransaction, Self::MutatingBatch];
     pub const COMMON: [Self; 8] = [
         Self::Transaction,
         Self::RetriedTransaction,
@@ -81,10 +81,10 @@ impl CallKind {
                 _ = consumers::follow(client.clone(), number as usize, client.below(3 * SEC)).await
             }
             Self::Expiry => expire(port).await,
-            Self::Buffering => buffering::transact(client).await,
+            Self::ReadOwnWrites => buffering::transact(client).await,
             Self::SnapshotTransaction => rare::read_snapshot(client).await,
             Self::MutatingBatch => rare::write_mutating_batch(client).await,
-            Self::ManyRanges => rare::delete_many_ranges(client).await,
+            Self::ManyRangeDeletes => rare::delete_many_ranges(client).await,
         }
     }
 }
@@ -93,11 +93,11 @@ impl Explorer {
     /// Starts a client. Each of its calls begins as soon as the previous one has ended, and so must see what that
     /// wrote.
     pub(super) fn start_client(&mut self, number: u64) {
-        let mut random = random_for(self.features.seed, &[3, number]);
+        let mut random = derive_random(self.features.seed, &[3, number]);
         let count = random.between(1, self.features.calls_per_client_max);
         let kinds = Vec::from_iter((0..count).map(|_| *random.pick(&self.features.call_kinds)));
         let node = random.index(self.features.client_nodes);
-        self.scheduler.announce(number, || format!("a client of node {} calls {kinds:?}", node + 1));
+        self.scheduler.print_numbered(number, || format!("a client of node {} calls {kinds:?}", node + 1));
         let port = self.nodes[node].port.fork(random);
         let Features { dropped_percent, latency_ns_max, .. } = self.features;
         self.spawn_client(async move {
@@ -112,16 +112,16 @@ impl Explorer {
         });
     }
 
-    /// Begins the calls that must succeed once the disturbances are over.
+    /// Begins the calls that must succeed once the faults are over.
     pub(super) fn begin_final_calls(&mut self) {
-        let mut random = random_for(self.features.seed, &[3, CLIENTS_MAX]);
-        let has_crowd = random.one_in(SCENARIOS_PER_CROWD);
+        let mut random = derive_random(self.features.seed, &[3, CLIENTS_MAX]);
+        let has_contention = random.one_in(CONTENTION_ONE_IN);
         let port: Arc<dyn ClientPort> = self.nodes[random.index(NODES)].port.fork(random);
-        self.open_clients += 1;
+        self.running_clients += 1;
         self.spawn_client(async move {
-            workload::opposed(port.clone(), false).await;
-            if has_crowd {
-                calls::crowd(port.clone()).await;
+            workload::write_both_ends(port.clone(), false).await;
+            if has_contention {
+                calls::contend_for_two_keys(port.clone()).await;
             }
             let consumers = Vec::from_iter(port.checkers().mirrors.keys().copied());
             for consumer in consumers {
@@ -131,10 +131,10 @@ impl Explorer {
     }
 
     fn spawn_client(&self, calls: impl Future<Output = ()> + Send + 'static) {
-        let mailbox = self.mailbox.clone();
+        let shared = self.shared.clone();
         spawn(async move {
             calls.await;
-            mailbox.push(Mail::ClientEnded);
+            shared.push(PortEvent::ClientEnded);
         });
     }
 }
@@ -150,14 +150,14 @@ async fn drop_after(call: impl Future<Output = ()>, timer: Wait) {
     .await;
 }
 
-/// Resumes a watch until it has caught up. That may take a few tries, because a late `Prepare` can still lock its keys.
+/// Resumes a watch until it has caught up. That may take a few attempts, because a late `Prepare` can still lock its keys.
 async fn catch_up(port: &Arc<dyn ClientPort>, consumer: usize) {
     for _ in 0..20 {
         if consumers::follow(port.clone(), consumer, SEC / 4).await {
             return;
         }
     }
-    port.checkers().fail("watch catches up", format!("consumer {consumer} does not"));
+    port.checkers().fail("watch catches up", format!("consumer {consumer} has not caught up"));
 }
 
 /// Writes two rows, and sweeps them while it writes one of them again.
@@ -172,7 +172,7 @@ async fn expire(port: Arc<ExplorerPort>) {
         let key = expiry::keys().nth(writer.below(2) as usize).expect("there are two keys");
         put(&*writer, key).await;
     });
-    port.mailbox.allow_sweep(through);
+    port.shared.allow_sweep(through);
     let sweep = Arc::new(Sweep::new(through, 2));
     let span = KeyRange::prefix(expiry::PREFIX.into()).into();
     ExpiryTask::Slice(span, Arc::downgrade(&sweep)).run(port).await;
@@ -183,6 +183,7 @@ async fn expire(port: Arc<ExplorerPort>) {
 async fn put(port: &dyn Port, key: Bytes) -> Option<u64> {
     let deadline = port.now() + SEC;
     let route = port.routing_table().map().locate(&key)?.route();
-    let command = floe_shard::encode_put(route.range_epoch, &key, b"expires").expect("it is small");
+    let command = floe_shard::encode_put(route.range_epoch, &key, b"expires")
+        .expect("the row is within the size limits");
     port.send(Op::Write { shard: route.shard, command }, deadline).await.version()
 }

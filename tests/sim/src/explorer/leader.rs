@@ -38,7 +38,7 @@ pub(super) enum Input {
 
 /// The output of a turn.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct TurnOutput {
     pub replies: Vec<(RequestId, Reply)>,
     /// The inputs that complete this turn's writes and jobs, each with the kind of its lane.
     pub completions: Vec<(&'static str, Input)>,
@@ -66,14 +66,14 @@ pub(super) struct Leader {
     log: Log,
     output: Output,
     /// The requests that it has accepted and not answered.
-    open: BTreeSet<RequestId>,
+    pending: BTreeSet<RequestId>,
     /// The true time of the earliest timer that is scheduled.
     timer_at: Nanos,
     /// Whether the parent of a split waits for this shard's first entry.
-    is_awaited: bool,
+    is_parent_waiting: bool,
 }
 
-fn new_multi(config: &ShardConfig, watch_limits: WatchLimits, incarnation: u64) -> MultiRaft {
+fn new_multi_raft(config: &ShardConfig, watch_limits: WatchLimits, incarnation: u64) -> MultiRaft {
     let mut multi =
         MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, config.clone(), incarnation, incarnation);
     multi.enable_transaction_shortcuts();
@@ -97,7 +97,7 @@ impl Leader {
         if features.flushes_often {
             config.flush_log_bytes = 256;
         }
-        let mut multi = new_multi(&config, features.watch_limits, 1);
+        let mut multi = new_multi_raft(&config, features.watch_limits, 1);
         multi.tick(node.clock.local(now));
         Self {
             shard,
@@ -112,9 +112,9 @@ impl Leader {
             watch_limits: features.watch_limits,
             log: Log::default(),
             output: Output::default(),
-            open: BTreeSet::new(),
+            pending: BTreeSet::new(),
             timer_at: Nanos::MAX,
-            is_awaited: false,
+            is_parent_waiting: false,
         }
     }
 
@@ -123,7 +123,7 @@ impl Leader {
     }
 
     pub fn adopt(&mut self, now: Nanos, half: Half) {
-        self.is_awaited = true;
+        self.is_parent_waiting = true;
         self.multi.adopt(self.clock.local(now), half);
     }
 
@@ -134,7 +134,7 @@ impl Leader {
     /// Whether another leader can take over. A real node replays a split that is not finished, but here the parent
     /// would not restart with its child.
     pub fn is_replaceable(&self) -> bool {
-        self.log.state.is_some() && !self.is_awaited
+        self.log.state.is_some() && !self.is_parent_waiting
     }
 
     /// Replaces this leader with a new one on `node`. Returns the requests that are left without a reply.
@@ -146,7 +146,7 @@ impl Leader {
         random: &mut Random,
     ) -> Vec<RequestId> {
         self.cells.close([self.shard].into_iter());
-        let raft = self.multi.raft(self.shard).expect("it has a log");
+        let raft = self.multi.raft(self.shard).expect("only a leader with a log is replaced");
         // A leader that has not committed an entry of its own may not know that its predecessor's are committed.
         if raft.is_leader() && raft.term_at(raft.commit()) == Some(raft.term()) {
             self.log.truncate(random.between(raft.commit(), raft.last_mark().index));
@@ -156,10 +156,10 @@ impl Leader {
         self.clock = node.clock;
         self.cells = node.cells.clone();
         self.incarnation += 1;
-        self.multi = new_multi(&self.config, self.watch_limits, self.incarnation);
+        self.multi = new_multi_raft(&self.config, self.watch_limits, self.incarnation);
         self.timer_at = Nanos::MAX;
 
-        let mut state = self.log.state.clone().expect("it has a log");
+        let mut state = self.log.state.clone().expect("only a leader with a log is replaced");
         let mut system = Default::default();
         if let Some(snapshot) = self.log.snapshots.get(&state.generation) {
             let (head, saved, body) = open_dump_with(snapshot).expect("the snapshot is intact");
@@ -172,7 +172,7 @@ impl Leader {
 
         // Requests that the old leader has not seen yet reach the new one.
         self.inbox.retain(|input| matches!(input, Input::Request(..)));
-        std::mem::take(&mut self.open).into_iter().collect()
+        std::mem::take(&mut self.pending).into_iter().collect()
     }
 
     /// Returns whether a timer that fires now is still needed.
@@ -184,12 +184,12 @@ impl Leader {
         is_due
     }
 
-    pub fn turn(&mut self, true_time: Nanos) -> Turn {
+    pub fn turn(&mut self, true_time: Nanos) -> TurnOutput {
         let now = self.clock.local(true_time);
-        let mut turn = Turn::default();
+        let mut turn = TurnOutput::default();
         self.has_turn_scheduled = false;
         for input in std::mem::take(&mut self.inbox) {
-            self.take(now, input, &mut turn);
+            self.handle_input(now, input, &mut turn);
         }
         let map = self.cells.routing_table.map();
         if let Some(owner) = self.descriptor().and_then(|own| map.locate(&own.range.start)) {
@@ -202,7 +202,7 @@ impl Leader {
         self.take_output(now, &mut turn);
 
         for (id, reply) in &mut turn.replies {
-            self.open.remove(id);
+            self.pending.remove(id);
             *reply = self.cells.views.hold_rest(now, None, std::mem::replace(reply, Reply::Done));
         }
         turn.has_work = self.multi.has_work();
@@ -214,7 +214,7 @@ impl Leader {
         turn
     }
 
-    fn take(&mut self, now: Nanos, input: Input, turn: &mut Turn) {
+    fn handle_input(&mut self, now: Nanos, input: Input, turn: &mut TurnOutput) {
         let multi = &mut self.multi;
         match input {
             Input::Request(id, op) => {
@@ -227,7 +227,7 @@ impl Leader {
                     other => unreachable!("no call sends {other:?} to a leader"),
                 };
                 match submitted {
-                    Ok(()) => _ = self.open.insert(id),
+                    Ok(()) => _ = self.pending.insert(id),
                     Err(answer) => turn.replies.push((id, answer.into())),
                 }
             }
@@ -250,7 +250,7 @@ impl Leader {
         }
     }
 
-    fn take_output(&mut self, now: Nanos, turn: &mut Turn) {
+    fn take_output(&mut self, now: Nanos, turn: &mut TurnOutput) {
         let output = &mut self.output;
         turn.replies.extend(output.answers.drain(..).map(|(id, answer)| (id, answer.into())));
         if !output.persists.is_empty() {
@@ -262,7 +262,7 @@ impl Leader {
         output.leaders.clear();
 
         turn.split_events = self.multi.take_split_events();
-        self.is_awaited &=
+        self.is_parent_waiting &=
             !turn.split_events.iter().any(|event| matches!(event, SplitEvent::Finished { .. }));
         let mut recoveries = Vec::new();
         for event in self.multi.take_events() {
@@ -274,7 +274,9 @@ impl Leader {
                 Event::Activity(_) | Event::EntriesLost(..) | Event::Checked(_) => {}
             }
         }
-        turn.tasks.extend((!recoveries.is_empty()).then_some(Task::Recover(recoveries)));
+        if !recoveries.is_empty() {
+            turn.tasks.push(Task::Recover(recoveries));
+        }
     }
 
     fn hold_view(&self, now: Nanos, PauseView { snapshot, index, state, .. }: PauseView) -> Reply {

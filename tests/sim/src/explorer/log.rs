@@ -16,10 +16,10 @@ pub(super) struct Log {
 impl Log {
     /// Drops the entries after this index.
     pub fn truncate(&mut self, last: Index) {
-        self.existing().entries.retain(|entry| entry.mark.index <= last);
+        self.state_mut().entries.retain(|entry| entry.mark.index <= last);
     }
 
-    fn existing(&mut self) -> &mut ShardState {
+    fn state_mut(&mut self) -> &mut ShardState {
         self.state.as_mut().expect("a shard's first record is its whole state")
     }
 }
@@ -29,13 +29,13 @@ impl Sink for Log {
         match write {
             LogWrite::Reset(state) => self.state = Some(*state),
             LogWrite::Tombstone { .. } => self.state = None,
-            LogWrite::HardState { state, .. } => self.existing().hard_state = state,
+            LogWrite::HardState { state, .. } => self.state_mut().hard_state = state,
             LogWrite::Entries { entries, .. } => {
                 self.truncate(entries[0].mark.index - 1);
-                self.existing().entries.extend(entries);
+                self.state_mut().entries.extend(entries);
             }
             LogWrite::TruncatePrefix { flushed, generation, .. } => {
-                let state = self.existing();
+                let state = self.state_mut();
                 state.flushed = flushed;
                 state.generation = generation;
                 state.entries.retain(|entry| entry.mark.index > flushed.index);

@@ -1,20 +1,21 @@
 //! A node of the explorer: a clock, a routing table, views, and a coordinator that can crash.
 
 use super::operator::Task;
-use super::port::{ExplorerPort, Mail, Mailbox};
-use super::scenario::{Features, random_for};
+use super::port::{ExplorerPort, PortEvent, SharedState};
+use super::requests::DISCONNECTED;
+use super::scenario::{Features, derive_random};
 use crate::workload::transactions::ClientPort;
 use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
 use floe_core::merge;
-use floe_core::op::{Op, Reply};
+use floe_core::op::Op;
 use floe_core::placement::{ClusterVersion, MergeOrder};
 use floe_core::routing::port::Port;
 use floe_core::routing::task::spawn;
 use floe_core::transaction::Coordinator;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::{Descriptor, NodeId, RequestId, UnknownReason};
+use floe_shard::{Descriptor, NodeId, RequestId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -30,13 +31,13 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub fn new(index: usize, features: &Features, shards: &[Descriptor], mailbox: &Arc<Mailbox>) -> Self {
+    pub fn new(index: usize, features: &Features, shards: &[Descriptor], shared: &Arc<SharedState>) -> Self {
         let drift_ppm = if index == 0 { features.drift_ppm } else { -features.drift_ppm };
         let id = index as u64 + 1;
         let clock = NodeClock::new(0, id * 10 * SEC, drift_ppm);
         let cells = ReadCells::new(NodeId(id), 1, shards);
-        let random = random_for(features.seed, &[2, id]);
-        let port = ExplorerPort::new(mailbox.clone(), index, clock, cells.clone(), random);
+        let random = derive_random(features.seed, &[2, id]);
+        let port = ExplorerPort::new(shared.clone(), index, clock, cells.clone(), random);
         let cluster_version = features.cluster_version;
         let coordinator = new_coordinator(&port, index, 1, cluster_version);
         Self { index, clock, cells, port, coordinator, boot_epoch: 1, cluster_version }
@@ -50,7 +51,7 @@ impl Node {
         self.coordinator = new_coordinator(&self.port, self.index, self.boot_epoch, self.cluster_version);
     }
 
-    /// Serves a request that is not for a leader. The reply goes to the mailbox.
+    /// Serves a request that is not for a leader. The reply is queued as a [`PortEvent`].
     pub fn serve(&self, id: RequestId, op: Op, timeout_ns: Nanos) {
         let now = self.port.now();
         let node = self.index;
@@ -64,16 +65,12 @@ impl Node {
                 let coordinator = self.coordinator.clone();
                 return spawn(async move {
                     let outcome = coordinator.serve(op, now + timeout_ns).await;
-                    let broken = Reply::Unknown(UnknownReason::Disconnected);
-                    port.mailbox.push(Mail::Served(
-                        id,
-                        node,
-                        if port.is_dead() { broken } else { outcome.into() },
-                    ));
+                    let reply = if port.is_dead() { DISCONNECTED } else { outcome.into() };
+                    port.shared.push(PortEvent::Served(id, node, reply));
                 });
             }
         };
-        port.mailbox.push(Mail::Served(id, node, reply));
+        port.shared.push(PortEvent::Served(id, node, reply));
     }
 
     pub fn run(&self, task: Task) {

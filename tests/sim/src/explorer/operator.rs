@@ -1,4 +1,4 @@
-//! Carries out the disturbances that change who owns keys, and repeats background tasks.
+//! Injects the faults that change who owns keys, and repeats background tasks.
 //!
 //! A task may be delayed for arbitrarily long, and a leader starts it again until it succeeds. So any task may run at
 //! any later time. That is most dangerous right after its keys have changed their owner, so the latest tasks are
@@ -6,7 +6,7 @@
 
 use super::leader::Input;
 use super::requests::DISCONNECTED;
-use super::scheduler::{Disturbance, DisturbanceKind, Lane, Target};
+use super::scheduler::{Lane, ScenarioFault, ScenarioFaultKind, Target};
 use super::{Event, Explorer, NODES};
 use crate::workload::transactions::{expiry, workload};
 use crate::world::clock::MS;
@@ -18,9 +18,9 @@ use floe_shard::{Descriptor, ShardId, Split};
 use std::collections::BTreeMap;
 
 /// How many of the latest tasks are repeated.
-const REPEATED_MAX: usize = 6;
+const REPEATED_TASKS_MAX: usize = 6;
 /// How often a split or a merge is ordered before it is given up.
-const TRIES: u32 = 25;
+const ATTEMPTS_MAX: u32 = 25;
 
 /// A background task of a node.
 #[derive(Clone)]
@@ -32,14 +32,14 @@ pub(super) enum Task {
 }
 
 /// A boundary between shards that should appear or disappear.
-pub(super) enum Goal {
+pub(super) enum BoundaryChange {
     Split(Bytes),
     Merge(Bytes),
 }
 
 pub(super) struct Operator {
     last_shard: u64,
-    open_goals: u64,
+    changes_in_progress: u64,
     /// All tasks so far, each with the shard and the node that started it.
     tasks: Vec<(ShardId, usize, Task)>,
     /// The highest range epoch that each shard has applied.
@@ -48,11 +48,16 @@ pub(super) struct Operator {
 
 impl Operator {
     pub fn new(shards: &[Descriptor]) -> Self {
-        Self { last_shard: shards.len() as u64, open_goals: 0, tasks: Vec::new(), epochs: BTreeMap::new() }
+        Self {
+            last_shard: shards.len() as u64,
+            changes_in_progress: 0,
+            tasks: Vec::new(),
+            epochs: BTreeMap::new(),
+        }
     }
 
-    pub fn has_goals(&self) -> bool {
-        self.open_goals > 0
+    pub fn has_changes_in_progress(&self) -> bool {
+        self.changes_in_progress > 0
     }
 }
 
@@ -66,8 +71,8 @@ impl Task {
 }
 
 impl Explorer {
-    pub(super) fn disturb(&mut self, Disturbance { number, kind, target, mut random }: Disturbance) {
-        // Usually strike the shard whose event was the trigger, because something is going on there.
+    pub(super) fn inject_fault(&mut self, ScenarioFault { number, kind, target, mut random }: ScenarioFault) {
+        // Usually pick the shard whose event was the trigger, because an operation is in progress there.
         let shards = Vec::from_iter(self.invariants.serving());
         let trigger = shards.iter().find(|shard| Target::Shard(shard.shard) == target && random.percent(70));
         let Some(descriptor) = trigger.or(shards.get(random.index(shards.len().max(1)))).copied().cloned()
@@ -77,17 +82,19 @@ impl Explorer {
         let shard = descriptor.shard;
         let node = random.index(NODES);
         match kind {
-            DisturbanceKind::LeaderChange if self.leaders[&shard].is_replaceable() => {
-                self.scheduler
-                    .announce(number, || format!("shard {} gets a new leader on node {}", shard.0, node + 1));
+            ScenarioFaultKind::LeaderChange if self.leaders[&shard].is_replaceable() => {
+                self.scheduler.print_numbered(number, || {
+                    format!("shard {} gets a new leader on node {}", shard.0, node + 1)
+                });
                 self.change_leader(shard, node, &mut random);
             }
-            DisturbanceKind::Crash => {
-                self.scheduler.announce(number, || format!("the coordinator of node {} crashes", node + 1));
+            ScenarioFaultKind::CoordinatorCrash => {
+                self.scheduler
+                    .print_numbered(number, || format!("the coordinator of node {} crashes", node + 1));
                 self.scheduler.count("crashes");
                 self.nodes[node].crash(random);
             }
-            DisturbanceKind::Split => {
+            ScenarioFaultKind::Split => {
                 let count = self.features.keys;
                 let keys = (0..count).map(|at| workload::key(at, count));
                 let keys = keys.flat_map(|key| [key.to_bytes(), key.successor().to_bytes()]);
@@ -95,21 +102,21 @@ impl Explorer {
                 let inside = Vec::from_iter(keys.filter(|key| descriptor.range.is_parted_by(key)));
                 if !inside.is_empty() {
                     let key = random.pick(&inside).clone();
-                    self.scheduler.announce(number, || format!("split shard {} at {key:?}", shard.0));
-                    self.adopt_goal(Goal::Split(key));
+                    self.scheduler.print_numbered(number, || format!("split shard {} at {key:?}", shard.0));
+                    self.start_boundary_change(BoundaryChange::Split(key));
                 }
             }
-            DisturbanceKind::Merge => {
+            ScenarioFaultKind::Merge => {
                 let range = descriptor.range;
                 let key = if range.start.is_empty() { range.end } else { range.start };
-                self.scheduler.announce(number, || format!("merge the shards that meet at {key:?}"));
-                self.adopt_goal(Goal::Merge(key));
+                self.scheduler.print_numbered(number, || format!("merge the shards that meet at {key:?}"));
+                self.start_boundary_change(BoundaryChange::Merge(key));
             }
-            DisturbanceKind::Repeat => {
-                self.scheduler.announce(number, || "repeat the latest tasks".into());
+            ScenarioFaultKind::RepeatTasks => {
+                self.scheduler.print_numbered(number, || "repeat the latest tasks".into());
                 self.repeat_tasks();
             }
-            DisturbanceKind::LeaderChange | DisturbanceKind::Stall | DisturbanceKind::Loss => {}
+            ScenarioFaultKind::LeaderChange | ScenarioFaultKind::Stall | ScenarioFaultKind::Loss => {}
         }
     }
 
@@ -124,49 +131,59 @@ impl Explorer {
         self.repeat_tasks();
     }
 
-    pub(super) fn adopt_goal(&mut self, goal: Goal) {
-        self.operator.open_goals += 1;
-        self.pursue(goal, TRIES);
+    pub(super) fn start_boundary_change(&mut self, change: BoundaryChange) {
+        self.operator.changes_in_progress += 1;
+        self.advance_boundary_change(change, ATTEMPTS_MAX);
     }
 
-    /// Gives the next order for a goal, as the placement driver would, unless the goal is reached or given up.
-    pub(super) fn pursue(&mut self, goal: Goal, tries: u32) {
-        let find = |is_wanted: &dyn Fn(&Descriptor) -> bool| {
-            self.invariants.serving().find(|shard| is_wanted(shard)).cloned()
-        };
-        let is_open = match &goal {
-            _ if tries == 0 => false,
-            Goal::Split(key) => find(&|shard| shard.range.is_parted_by(key)).is_some_and(|parent| {
-                self.operator.last_shard += 1;
-                let child = ShardId(self.operator.last_shard);
-                let split =
-                    Split { shard: parent.shard, range_epoch: parent.epoch.range, child, key: key.clone() };
-                self.deliver(parent.shard, Input::Split(split));
-                true
-            }),
-            Goal::Merge(key) => {
-                let pair = find(&|shard| shard.range.end == key).zip(find(&|shard| shard.range.start == key));
-                if let Some((left, right)) = pair
-                    && !key.is_empty()
-                {
-                    self.start_task(right.shard, 0, Task::Freeze([left, right].into()));
-                    true
-                } else {
-                    false
-                }
-            }
-        };
-        if is_open {
-            self.scheduler.at(self.scheduler.now() + 200 * MS, Event::Goal(goal, tries - 1));
+    /// Orders a split or a merge repeatedly, until it is done or has no attempts left.
+    pub(super) fn advance_boundary_change(&mut self, change: BoundaryChange, attempts_left: u32) {
+        let is_ordered = attempts_left > 0
+            && match &change {
+                BoundaryChange::Split(key) => self.order_split(key),
+                BoundaryChange::Merge(key) => self.order_merge(key),
+            };
+        if is_ordered {
+            let retry = Event::BoundaryChange(change, attempts_left - 1);
+            self.scheduler.schedule_at(self.scheduler.now() + 200 * MS, retry);
         } else {
-            self.operator.open_goals -= 1;
+            self.operator.changes_in_progress -= 1;
         }
     }
 
+    /// Orders a split at `key`, as the placement driver would. Returns false if no serving shard can be split there.
+    fn order_split(&mut self, key: &Bytes) -> bool {
+        let Some(parent) = self.find_serving(|shard| shard.range.is_parted_by(key)) else { return false };
+        self.operator.last_shard += 1;
+        let child = ShardId(self.operator.last_shard);
+        let split = Split { shard: parent.shard, range_epoch: parent.epoch.range, child, key: key.clone() };
+        self.deliver(parent.shard, Input::Split(split));
+        true
+    }
+
+    /// Starts to merge the two serving shards that meet at `key`. Returns false if there is no such pair.
+    fn order_merge(&mut self, key: &Bytes) -> bool {
+        if key.is_empty() {
+            return false;
+        }
+        let Some(left) = self.find_serving(|shard| shard.range.end == key) else { return false };
+        let Some(right) = self.find_serving(|shard| shard.range.start == key) else { return false };
+        self.start_task(right.shard, 0, Task::Freeze([left, right].into()));
+        true
+    }
+
+    fn find_serving(&self, is_wanted: impl Fn(&Descriptor) -> bool) -> Option<Descriptor> {
+        self.invariants.serving().find(|shard| is_wanted(shard)).cloned()
+    }
+
     pub(super) fn start_task(&mut self, shard: ShardId, node: usize, task: Task) {
-        self.scheduler.count(if let Task::Recover(_) = task { "recoveries" } else { "merge tasks" });
+        let counter = match task {
+            Task::Recover(_) => "recoveries",
+            Task::Freeze(_) | Task::Absorb(_) => "merge tasks",
+        };
+        self.scheduler.count(counter);
         self.operator.tasks.push((shard, node, task.clone()));
-        self.scheduler.soon(Lane::of_shard(shard, task.kind()), Event::Task(node, task));
+        self.scheduler.schedule_soon(Lane::of_shard(shard, task.kind()), Event::Task(node, task));
     }
 
     /// Repeats the latest tasks if the descriptor is new, and not just replayed by a new leader.
@@ -184,8 +201,8 @@ impl Explorer {
     fn repeat_tasks(&mut self) {
         for kind in ["recovery task", "merge task"] {
             let latest = self.operator.tasks.iter().rev().filter(|(.., task)| task.kind() == kind);
-            for (shard, node, task) in latest.take(REPEATED_MAX) {
-                self.scheduler.soon(Lane::of_shard(*shard, kind), Event::Task(*node, task.clone()));
+            for (shard, node, task) in latest.take(REPEATED_TASKS_MAX) {
+                self.scheduler.schedule_soon(Lane::of_shard(*shard, kind), Event::Task(*node, task.clone()));
             }
         }
     }

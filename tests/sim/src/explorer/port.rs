@@ -1,7 +1,7 @@
 //! Connects the futures of clients, coordinators and background tasks to the explorer.
 //!
-//! A future cannot borrow the explorer, so its port leaves each request or sleep in the shared [`Mailbox`]. The
-//! explorer empties that after every event.
+//! A future cannot borrow the explorer, so its port queues each request or sleep in the [`SharedState`]. The
+//! explorer drains that queue after every event.
 
 use super::requests::Request;
 use super::scenario::Features;
@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Something that a future wants from the explorer.
-pub(super) enum Mail {
+pub(super) enum PortEvent {
     Request(Request),
     /// A node's coordinator has this reply to a request.
     Served(RequestId, usize, Reply),
@@ -37,7 +37,7 @@ pub(super) enum Mail {
     ClientEnded,
 }
 
-impl Mail {
+impl PortEvent {
     /// The slot on which the sender waits, if it does.
     pub fn into_slot(self) -> Option<Arc<Slot>> {
         match self {
@@ -48,16 +48,16 @@ impl Mail {
 }
 
 /// The state that the futures share with the explorer.
-pub(super) struct Mailbox {
+pub(super) struct SharedState {
     /// The true time.
     now: AtomicU64,
-    mail: Mutex<VecDeque<Mail>>,
+    events: Mutex<VecDeque<PortEvent>>,
     checkers: Mutex<Checkers>,
     /// The highest version that any sweep may delete.
     swept_through: AtomicU64,
 }
 
-impl Mailbox {
+impl SharedState {
     pub fn new(features: &Features) -> Arc<Self> {
         let checkers = Checkers {
             keys: features.keys,
@@ -67,24 +67,24 @@ impl Mailbox {
             gap_causes: GapCauses::new(features.watch_limits),
             ..Checkers::default()
         };
-        let mail = Mutex::default();
-        Arc::new(Self { now: 0.into(), mail, checkers: checkers.into(), swept_through: 0.into() })
+        let events = Mutex::default();
+        Arc::new(Self { now: 0.into(), events, checkers: checkers.into(), swept_through: 0.into() })
     }
 
     pub fn set_time(&self, now: Nanos) {
         self.now.store(now, Relaxed);
     }
 
-    pub fn push(&self, mail: Mail) {
-        self.mail.lock().expect("nobody panics with it").push_back(mail);
+    pub fn push(&self, event: PortEvent) {
+        self.events.lock().expect("the lock is not poisoned").push_back(event);
     }
 
-    pub fn pop(&self) -> Option<Mail> {
-        self.mail.lock().expect("nobody panics with it").pop_front()
+    pub fn pop(&self) -> Option<PortEvent> {
+        self.events.lock().expect("the lock is not poisoned").pop_front()
     }
 
     pub fn checkers(&self) -> MutexGuard<'_, Checkers> {
-        self.checkers.lock().expect("nobody panics with it")
+        self.checkers.lock().expect("the lock is not poisoned")
     }
 
     pub fn allow_sweep(&self, through: u64) {
@@ -98,7 +98,7 @@ impl Mailbox {
 
 /// The port of a coordinator or of a client. It reads its node's clock.
 pub(super) struct ExplorerPort {
-    pub mailbox: Arc<Mailbox>,
+    pub shared: Arc<SharedState>,
     node: usize,
     clock: NodeClock,
     cells: Arc<ReadCells>,
@@ -108,18 +108,18 @@ pub(super) struct ExplorerPort {
 
 impl ExplorerPort {
     pub fn new(
-        mailbox: Arc<Mailbox>,
+        shared: Arc<SharedState>,
         node: usize,
         clock: NodeClock,
         cells: Arc<ReadCells>,
         random: Random,
     ) -> Arc<Self> {
-        Arc::new(Self { mailbox, node, clock, cells, random: random.into(), state: ClientState::default() })
+        Arc::new(Self { shared, node, clock, cells, random: random.into(), state: ClientState::default() })
     }
 
     /// Creates another port on the same node.
     pub fn fork(&self, random: Random) -> Arc<Self> {
-        Self::new(self.mailbox.clone(), self.node, self.clock, self.cells.clone(), random)
+        Self::new(self.shared.clone(), self.node, self.clock, self.cells.clone(), random)
     }
 
     pub fn is_dead(&self) -> bool {
@@ -130,14 +130,14 @@ impl ExplorerPort {
         let slot = Slot::new();
         let deadline = self.now().saturating_add(ns);
         let until = self.clock.true_time(deadline);
-        self.mailbox.push(Mail::Sleep { node: self.node, until, slot: slot.clone(), reply });
+        self.shared.push(PortEvent::Sleep { node: self.node, until, slot: slot.clone(), reply });
         Wait { slot, deadline }
     }
 }
 
 impl Port for ExplorerPort {
     fn now(&self) -> Nanos {
-        self.clock.local(self.mailbox.now.load(Relaxed))
+        self.clock.local(self.shared.now.load(Relaxed))
     }
 
     fn wall_clock(&self) -> u64 {
@@ -145,7 +145,7 @@ impl Port for ExplorerPort {
     }
 
     fn random(&self) -> u64 {
-        self.random.lock().expect("nobody panics with it").next_u64()
+        self.random.lock().expect("the lock is not poisoned").next_u64()
     }
 
     fn sleep(&self, ns: Nanos) -> Wait {
@@ -177,14 +177,14 @@ impl Port for ExplorerPort {
         self.state.on_sent(&op);
         let slot = Slot::new();
         let true_deadline = self.clock.true_time(deadline);
-        self.mailbox.push(Mail::Request(Request::new(self.node, op, true_deadline, slot.clone())));
+        self.shared.push(PortEvent::Request(Request::new(self.node, op, true_deadline, slot.clone())));
         Wait { slot, deadline }
     }
 }
 
 impl ClientPort for ExplorerPort {
     fn checkers(&self) -> MutexGuard<'_, Checkers> {
-        self.mailbox.checkers()
+        self.shared.checkers()
     }
 
     fn state(&self) -> &ClientState {
@@ -197,6 +197,6 @@ impl ClientPort for ExplorerPort {
     }
 
     fn suggest_split(&self, key: Bytes) {
-        self.mailbox.push(Mail::SplitAt(key));
+        self.shared.push(PortEvent::SplitAt(key));
     }
 }

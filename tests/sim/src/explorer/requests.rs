@@ -45,18 +45,18 @@ pub(super) enum Message {
 
 #[derive(Default)]
 pub(super) struct Requests {
-    open: BTreeMap<RequestId, Request>,
+    pending: BTreeMap<RequestId, Request>,
     last_id: u64,
 }
 
 impl Requests {
     /// Whether any request is open, apart from the polls that a watch may have left behind.
-    pub fn has_open(&self) -> bool {
-        self.open.values().any(|request| !request.op.is_long_poll())
+    pub fn has_pending(&self) -> bool {
+        self.pending.values().any(|request| !request.op.is_long_poll())
     }
 
     pub fn take_slots(&mut self) -> Vec<Arc<Slot>> {
-        std::mem::take(&mut self.open).into_values().map(|request| request.slot).collect()
+        std::mem::take(&mut self.pending).into_values().map(|request| request.slot).collect()
     }
 }
 
@@ -77,22 +77,22 @@ impl Request {
 
 impl Explorer {
     pub(super) fn send(&mut self, request: Request) {
-        self.effects.on_sent(&request.op, &mut self.mailbox.checkers().committed);
+        self.write_observer.on_sent(&request.op, &mut self.shared.checkers().committed);
         self.requests.last_id += 1;
         let id = RequestId(self.requests.last_id);
-        self.scheduler.at(request.deadline, Event::Message(Message::Deadline(id)));
-        self.requests.open.insert(id, request);
+        self.scheduler.schedule_at(request.deadline, Event::Message(Message::Deadline(id)));
+        self.requests.pending.insert(id, request);
         self.send_copy(id);
     }
 
     fn send_copy(&mut self, id: RequestId) {
-        let Some(request) = self.requests.open.get_mut(&id) else { return };
+        let Some(request) = self.requests.pending.get_mut(&id) else { return };
         request.is_in_flight = true;
         let target = request.target();
         let timeout_ns = request.deadline.saturating_sub(self.scheduler.now());
         let message = Message::Request { id, target, op: request.op.clone(), timeout_ns };
         let lane = Lane { target, kind: request.kind, is_response: false };
-        self.scheduler.message(
+        self.scheduler.schedule_message(
             lane,
             Event::Message(message),
             Event::Message(Message::Response(id, DISCONNECTED)),
@@ -100,11 +100,11 @@ impl Explorer {
     }
 
     pub(super) fn respond(&mut self, id: RequestId, target: Target, reply: Reply) {
-        let Some(request) = self.requests.open.get(&id) else { return };
+        let Some(request) = self.requests.pending.get(&id) else { return };
         let lane = Lane { target, kind: request.kind, is_response: true };
-        let [response, broken] =
-            [reply, DISCONNECTED].map(|reply| Event::Message(Message::Response(id, reply)));
-        self.scheduler.message(lane, response, broken);
+        let response = Event::Message(Message::Response(id, reply));
+        let if_lost = Event::Message(Message::Response(id, DISCONNECTED));
+        self.scheduler.schedule_message(lane, response, if_lost);
     }
 
     pub(super) fn on_message(&mut self, message: Message) {
@@ -115,7 +115,7 @@ impl Explorer {
                     Target::Node(node) => self.nodes[node].serve(id, op, timeout_ns),
                     Target::Shard(shard) => {
                         let at = self.scheduler.now() + timeout_ns - WITHDRAW_MARGIN_NS.min(timeout_ns / 2);
-                        self.scheduler.at(at, Event::Message(Message::Withdraw(shard, id)));
+                        self.scheduler.schedule_at(at, Event::Message(Message::Withdraw(shard, id)));
                         self.deliver(shard, Input::Request(id, op));
                     }
                 }
@@ -128,7 +128,7 @@ impl Explorer {
                 }
             }
             Message::Deadline(id) => {
-                let Some(request) = self.requests.open.get(&id) else { return };
+                let Some(request) = self.requests.pending.get(&id) else { return };
                 let reply = if request.is_in_flight && request.op.has_side_effects() {
                     Reply::Unknown(UnknownReason::DeadlinePassed)
                 } else {
@@ -140,7 +140,7 @@ impl Explorer {
     }
 
     fn on_response(&mut self, id: RequestId, reply: Reply) {
-        let Some(request) = self.requests.open.get_mut(&id) else { return };
+        let Some(request) = self.requests.pending.get_mut(&id) else { return };
         let table = &self.nodes[request.node].cells.routing_table;
         let is_from_leader = matches!(request.target(), Target::Shard(_));
         if is_from_leader && reply.is_routing_failure() {
@@ -152,7 +152,7 @@ impl Explorer {
                 return self.finish(id, Reply::Refused(Refusal::WrongEpoch { descriptor }));
             }
         }
-        let retries = match reply {
+        let should_retry = match reply {
             Reply::Refused(Refusal::NoSuchShard { shard }) => {
                 is_from_leader && table.map().get(shard).is_some()
             }
@@ -160,17 +160,17 @@ impl Explorer {
             Reply::Unknown(_) => !request.op.has_side_effects(),
             _ => false,
         };
-        if !retries {
+        if !should_retry {
             return self.finish(id, reply);
         }
         request.is_in_flight = false;
         request.retries += 1;
         let at = self.scheduler.now() + (MS << request.retries.min(8));
-        self.scheduler.at(at, Event::Message(Message::Retry(id)));
+        self.scheduler.schedule_at(at, Event::Message(Message::Retry(id)));
     }
 
     fn finish(&mut self, id: RequestId, reply: Reply) {
-        let request = self.requests.open.remove(&id).expect("the caller has found it");
+        let request = self.requests.pending.remove(&id).expect("the request is pending");
         self.scheduler
             .print(|| shorten(format!("    {} at {} ends with {reply:?}", request.kind, request.target())));
         request.slot.answer(reply);

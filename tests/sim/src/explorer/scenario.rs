@@ -1,12 +1,12 @@
 //! What a seed decides before its scenario runs.
 //!
 //! Each scenario leaves most features out, because a bug that needs a few things in order is easier to hit when little
-//! else happens (Groce et al., "Swarm Testing"). Each client and each disturbance has a number and its own random
+//! else happens (Groce et al., "Swarm Testing"). Each client and each fault has a number and its own random
 //! generator, so that removing one of them changes the others as little as possible.
 
 use super::NODES;
 use super::calls::CallKind;
-use super::scheduler::DisturbanceKind;
+use super::scheduler::ScenarioFaultKind;
 use crate::record::hash::Hash64;
 use crate::world::clock::{MS, SEC, US};
 use floe_checker::random::Random;
@@ -16,9 +16,9 @@ use floe_shard::changes::WatchLimits;
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Clients and disturbances have numbers below this.
-pub const NUMBERS: u64 = 1000;
-/// Clients have numbers below this, and disturbances have the others.
+/// Clients and faults have numbers below this.
+pub const NUMBER_LIMIT: u64 = 1000;
+/// Clients have numbers below this, and faults have the others.
 pub(super) const CLIENTS_MAX: u64 = 6;
 
 /// One run of the explorer.
@@ -26,7 +26,7 @@ pub(super) const CLIENTS_MAX: u64 = 6;
 pub struct Scenario {
     /// The seed, from which everything is drawn.
     pub seed: u64,
-    /// If set, the clients and disturbances with other numbers are left out.
+    /// If set, the clients and faults with other numbers are left out.
     pub only: Option<BTreeSet<u64>>,
     /// The bug to plant.
     pub bug: Option<Bug>,
@@ -40,7 +40,7 @@ impl Scenario {
     }
 }
 
-/// The lanes on which a scenario's disturbances are triggered, and to which its calls are suited.
+/// The lanes on which a scenario's faults are triggered, and to which its calls are suited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Focus {
     /// The steps and cleanups of commits. There are few calls, and stalls last until parts are overdue.
@@ -81,37 +81,37 @@ pub(super) struct Features {
     pub drift_ppm: i64,
     /// The latency of the slowest lanes.
     pub latency_ns_max: Nanos,
-    /// The range of the stalls' durations, and of the delays between a trigger and any other disturbance.
+    /// The range of the stalls' durations, and of the delays between a trigger and any other fault.
     pub stall_ns: (Nanos, Nanos),
-    pub disturbance_kinds: Vec<DisturbanceKind>,
-    /// The probability that a lane's first event triggers a disturbance.
-    pub disturbance_percent: u64,
-    pub disturbances_max: u64,
+    pub fault_kinds: Vec<ScenarioFaultKind>,
+    /// The probability that a lane's first event triggers a fault.
+    pub fault_percent: u64,
+    pub faults_max: u64,
 }
 
 impl Features {
     pub fn draw(seed: u64) -> Self {
-        let mut random = random_for(seed, &[]);
+        let mut random = derive_random(seed, &[]);
         let focus =
             *random.pick(&[Focus::Commits, Focus::Commits, Focus::Reads, Focus::Leaders, Focus::Everything]);
-        let is_on_commits = focus == Focus::Commits;
+        let focuses_on_commits = focus == Focus::Commits;
         let mut call_kinds =
-            some_of(&CallKind::COMMON, if focus == Focus::Everything { 30 } else { 8 }, &mut random);
+            random_subset(&CallKind::COMMON, if focus == Focus::Everything { 30 } else { 8 }, &mut random);
         call_kinds.push(*random.pick(&CallKind::WRITERS));
         if matches!(focus, Focus::Reads | Focus::Leaders) {
             call_kinds.push(*random.pick(&CallKind::READERS));
         }
         // These have their own generator, so that the seeds in `.ci/planted.txt` keep their other features.
-        let mut extras = random_for(seed, &[4]);
-        call_kinds.extend(some_of(&CallKind::RARE, 6, &mut extras));
+        let mut extras = derive_random(seed, &[4]);
+        call_kinds.extend(random_subset(&CallKind::RARE, 6, &mut extras));
         // Such a call costs as much as dozens of scenarios.
-        call_kinds.extend(extras.one_in(200).then_some(CallKind::ManyRanges));
+        call_kinds.extend(extras.one_in(200).then_some(CallKind::ManyRangeDeletes));
         let has_small_limits = extras.percent(25);
-        let mut disturbance_kinds = some_of(&DisturbanceKind::ALL, 35, &mut random);
-        disturbance_kinds.push(*random.pick(&[
-            DisturbanceKind::Stall,
-            DisturbanceKind::Stall,
-            DisturbanceKind::Loss,
+        let mut fault_kinds = random_subset(&ScenarioFaultKind::ALL, 35, &mut random);
+        fault_kinds.push(*random.pick(&[
+            ScenarioFaultKind::Stall,
+            ScenarioFaultKind::Stall,
+            ScenarioFaultKind::Loss,
         ]));
         let latency_ns_max = *random.pick(&[100 * US, 2 * MS, 30 * MS]);
         let stall_ns = match focus {
@@ -124,9 +124,9 @@ impl Features {
             seed,
             focus,
             shards: random.between(2, 4) as u32,
-            keys: *random.pick(if is_on_commits { &[3, 4, 8, 8] } else { &[2, 3, 4, 8] }),
-            calls_per_client_max: if is_on_commits { 1 } else { random.between(1, 4) },
-            clients: random.between(2, if is_on_commits { 3 } else { CLIENTS_MAX }),
+            keys: *random.pick(if focuses_on_commits { &[3, 4, 8, 8] } else { &[2, 3, 4, 8] }),
+            calls_per_client_max: if focuses_on_commits { 1 } else { random.between(1, 4) },
+            clients: random.between(2, if focuses_on_commits { 3 } else { CLIENTS_MAX }),
             call_kinds,
             client_nodes: 1 + random.index(NODES),
             dropped_percent: *random.pick(&[0, 0, 0, 0, 30]),
@@ -149,19 +149,15 @@ impl Features {
             drift_ppm: *random.pick(&[-4_900, 0, 4_900]),
             latency_ns_max,
             stall_ns,
-            disturbance_kinds,
-            disturbance_percent: *random.pick(if focus == Focus::Everything {
-                &[3, 6, 12]
-            } else {
-                &[15, 30, 50]
-            }),
-            disturbances_max: random.between(2, 8),
+            fault_kinds,
+            fault_percent: *random.pick(if focus == Focus::Everything { &[3, 6, 12] } else { &[15, 30, 50] }),
+            faults_max: random.between(2, 8),
         }
     }
 
     /// The time at which a client starts. A few come seconds later, and so meet the recoveries of the others.
-    pub fn start_of(&self, client: u64) -> Nanos {
-        let mut random = random_for(self.seed, &[1, client]);
+    pub fn client_start_time(&self, client: u64) -> Nanos {
+        let mut random = derive_random(self.seed, &[1, client]);
         let spread_ns = if random.percent(5) { 5 * SEC } else { self.spread_ns };
         // The first leaders need a few turns and writes to be elected.
         4 * self.latency_ns_max + random.below(spread_ns)
@@ -181,7 +177,7 @@ impl fmt::Display for Features {
 }
 
 /// Returns a generator that depends only on the seed and on `purpose`.
-pub(super) fn random_for(seed: u64, purpose: &[u64]) -> Random {
+pub(super) fn derive_random(seed: u64, purpose: &[u64]) -> Random {
     let mut hash = Hash64::default();
     for &word in [seed].iter().chain(purpose) {
         hash.word(word);
@@ -195,6 +191,12 @@ pub(super) fn log_uniform(low: Nanos, high: Nanos, random: &mut Random) -> Nanos
     random.between(floor, high.min(2 * floor))
 }
 
-fn some_of<T: Copy>(all: &[T], percent: u64, random: &mut Random) -> Vec<T> {
-    all.iter().copied().filter(|_| random.percent(percent)).collect()
+fn random_subset<T: Copy>(all: &[T], percent: u64, random: &mut Random) -> Vec<T> {
+    let mut subset = Vec::new();
+    for &item in all {
+        if random.percent(percent) {
+            subset.push(item);
+        }
+    }
+    subset
 }

@@ -5,10 +5,10 @@
 //! as "all `Resolve` requests to shard 2". Timers recur, so a lane with the lowest priority would never run. A priority
 //! is therefore a latency, and lowering it *stalls* the lane for a random time while everything else continues.
 //!
-//! The same random points trigger all other disturbances, so these strike in the middle of a protocol. A lane's later
+//! The same random points trigger all other faults, so these occur in the middle of a protocol. A lane's later
 //! events are less likely to trigger one, or else retries and timers would get them all.
 
-use super::scenario::{CLIENTS_MAX, Features, Focus, NUMBERS, Scenario, log_uniform, random_for};
+use super::scenario::{CLIENTS_MAX, Features, Focus, NUMBER_LIMIT, Scenario, derive_random, log_uniform};
 use super::{Counts, Event};
 use crate::record::hash::{Hash64, hash_bytes};
 use crate::world::clock::{MS, Queue, US};
@@ -29,34 +29,42 @@ pub(super) enum Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lane {
     pub target: Target,
+    /// This text also seeds the lane's generator, so changing it changes every run.
     pub kind: &'static str,
     pub is_response: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DisturbanceKind {
+pub(super) enum ScenarioFaultKind {
     /// Events wait.
     Stall,
     /// Messages are lost, and other events wait.
     Loss,
     LeaderChange,
     /// A node's coordinator and background tasks die, and a new coordinator starts.
-    Crash,
+    CoordinatorCrash,
     Split,
     Merge,
     /// Recent background tasks run again.
-    Repeat,
+    RepeatTasks,
 }
 
-impl DisturbanceKind {
-    pub const ALL: [Self; 7] =
-        [Self::Stall, Self::Loss, Self::LeaderChange, Self::Crash, Self::Split, Self::Merge, Self::Repeat];
+impl ScenarioFaultKind {
+    pub const ALL: [Self; 7] = [
+        Self::Stall,
+        Self::Loss,
+        Self::LeaderChange,
+        Self::CoordinatorCrash,
+        Self::Split,
+        Self::Merge,
+        Self::RepeatTasks,
+    ];
 }
 
-/// A disturbance that the explorer has to carry out.
-pub(super) struct Disturbance {
+/// A fault that the explorer has to carry out.
+pub(super) struct ScenarioFault {
     pub number: u64,
-    pub kind: DisturbanceKind,
+    pub kind: ScenarioFaultKind,
     /// The target of the event that has triggered it.
     pub target: Target,
     pub random: Random,
@@ -93,13 +101,13 @@ pub(super) struct Scheduler {
     latency_ns_max: Nanos,
     focus: Focus,
     stall_ns: (Nanos, Nanos),
-    kinds: Vec<DisturbanceKind>,
-    percent: u64,
-    disturbances_left: u64,
-    /// The end of the last stall, or the time of the last other disturbance.
-    disturbed_until: Nanos,
+    fault_kinds: Vec<ScenarioFaultKind>,
+    fault_percent: u64,
+    faults_left: u64,
+    /// The end of the last stall, or the time of the last other fault.
+    faults_end_at: Nanos,
     hash: Hash64,
-    /// The lines that were printed since the last disturbance.
+    /// The lines that were printed since the last fault.
     printed: BTreeSet<String>,
     pub counts: Counts,
 }
@@ -114,10 +122,10 @@ impl Scheduler {
             latency_ns_max: features.latency_ns_max,
             focus: features.focus,
             stall_ns: features.stall_ns,
-            kinds: features.disturbance_kinds.clone(),
-            percent: features.disturbance_percent,
-            disturbances_left: features.disturbances_max,
-            disturbed_until: 0,
+            fault_kinds: features.fault_kinds.clone(),
+            fault_percent: features.fault_percent,
+            faults_left: features.faults_max,
+            faults_end_at: 0,
             hash: Hash64::default(),
             printed: BTreeSet::new(),
             counts: Counts::new(),
@@ -139,46 +147,46 @@ impl Scheduler {
         self.hash.get()
     }
 
-    /// Schedules an event that cannot be disturbed.
-    pub fn at(&mut self, at: Nanos, event: Event) {
+    /// Schedules an event that no fault can affect.
+    pub fn schedule_at(&mut self, at: Nanos, event: Event) {
         self.queue.at(at, event);
     }
 
     /// Schedules an event that may be delayed.
-    pub fn soon(&mut self, lane: Lane, event: Event) {
-        self.timer(lane, self.now(), event);
+    pub fn schedule_soon(&mut self, lane: Lane, event: Event) {
+        self.schedule_timer(lane, self.now(), event);
     }
 
     /// Schedules an event that is due at a given time, but may be delayed.
-    pub fn timer(&mut self, lane: Lane, due: Nanos, event: Event) {
-        let (at, _) = self.decide(lane, due.max(self.now()), false);
+    pub fn schedule_timer(&mut self, lane: Lane, due: Nanos, event: Event) {
+        let (at, _) = self.draw_delivery(lane, due.max(self.now()), false);
         self.queue.at(at, event);
     }
 
-    /// Schedules a message. If it is lost, `broken` takes its place.
-    pub fn message(&mut self, lane: Lane, event: Event, broken: Event) {
-        let (at, is_lost) = self.decide(lane, self.now(), true);
-        self.queue.at(at, if is_lost { broken } else { event });
+    /// Schedules a message. If it is lost, `if_lost` takes its place.
+    pub fn schedule_message(&mut self, lane: Lane, event: Event, if_lost: Event) {
+        let (at, is_lost) = self.draw_delivery(lane, self.now(), true);
+        self.queue.at(at, if is_lost { if_lost } else { event });
     }
 
     /// Returns when an event happens, and whether it is lost.
-    fn decide(&mut self, lane: Lane, due: Nanos, is_message: bool) -> (Nanos, bool) {
+    fn draw_delivery(&mut self, lane: Lane, due: Nanos, is_message: bool) -> (Nanos, bool) {
         let state = self.lanes.entry(lane).or_insert_with(|| {
-            let mut random = random_for(self.scenario.seed, &lane.words());
+            let mut random = derive_random(self.scenario.seed, &lane.seed_words());
             let latency_ns = log_uniform(self.latency_ns_max / 64, self.latency_ns_max, &mut random);
             LaneState { random, latency_ns, events: 0 }
         });
         state.events += 1;
         let latency_ns = US + state.random.skewed(state.latency_ns.min(self.latency_ns_max) / 2);
-        let is_trigger = state.random.below(100 * state.events) < self.percent
-            && self.disturbances_left > 0
+        let is_trigger = state.random.below(100 * state.events) < self.fault_percent
+            && self.faults_left > 0
             && [Focus::Everything, lane.focus(is_message)].contains(&self.focus);
         let random = is_trigger.then(|| state.random.fork());
 
-        let own = random.and_then(|random| self.trigger(lane, due, random));
+        let triggered_stall = random.and_then(|random| self.draw_fault(lane, due, random));
         let mut at = due;
         for (index, stall) in self.stalls.iter().enumerate() {
-            if Some(index) == own || stall.affects(lane, due) {
+            if Some(index) == triggered_stall || stall.affects(lane, due) {
                 if stall.is_loss && is_message {
                     return (due + latency_ns, true);
                 }
@@ -188,64 +196,64 @@ impl Scheduler {
         (at + latency_ns, false)
     }
 
-    /// Draws a disturbance. Returns its index if it is a stall or a loss.
-    fn trigger(&mut self, lane: Lane, due: Nanos, mut random: Random) -> Option<usize> {
-        // A disturbance that is left out still counts, so that shrinking does not make room for new ones.
-        self.disturbances_left -= 1;
-        let number = random.between(CLIENTS_MAX, NUMBERS - 1);
+    /// Draws a fault. Returns its index if it is a stall or a loss.
+    fn draw_fault(&mut self, lane: Lane, due: Nanos, mut random: Random) -> Option<usize> {
+        // A fault that is left out still counts, so that shrinking does not make room for new ones.
+        self.faults_left -= 1;
+        let number = random.between(CLIENTS_MAX, NUMBER_LIMIT - 1);
         if !self.scenario.includes(number) {
             return None;
         }
-        let kind = *random.pick(&self.kinds);
+        let kind = *random.pick(&self.fault_kinds);
         let (shortest_ns, longest_ns) = self.stall_ns;
-        if !matches!(kind, DisturbanceKind::Stall | DisturbanceKind::Loss) {
+        if !matches!(kind, ScenarioFaultKind::Stall | ScenarioFaultKind::Loss) {
             let delay_ns = log_uniform(self.latency_ns_max / 8, longest_ns / 2, &mut random);
-            self.disturbed_until = self.disturbed_until.max(due + delay_ns + 1);
-            let disturbance = Disturbance { number, kind, target: lane.target, random };
-            self.queue.at(due + delay_ns, Event::Disturbance(disturbance));
-            self.queue.at(due + delay_ns + 1, Event::Nothing);
+            self.faults_end_at = self.faults_end_at.max(due + delay_ns + 1);
+            let fault = ScenarioFault { number, kind, target: lane.target, random };
+            self.queue.at(due + delay_ns, Event::Fault(fault));
+            self.queue.at(due + delay_ns + 1, Event::AdvanceClock);
             return None;
         }
 
         let until = due + log_uniform(shortest_ns, longest_ns, &mut random);
         let scope =
             *random.pick(&[Scope::Event, Scope::Event, Scope::Lane, Scope::Lane, Scope::Target, Scope::Kind]);
-        let stall = Stall { lane, scope, from: due, until, is_loss: kind == DisturbanceKind::Loss };
+        let stall = Stall { lane, scope, from: due, until, is_loss: kind == ScenarioFaultKind::Loss };
         self.count(if stall.is_loss { "losses" } else { "stalls" });
-        self.announce(number, || stall.to_string());
-        self.disturbed_until = self.disturbed_until.max(until);
-        self.queue.at(until, Event::Nothing);
+        self.print_numbered(number, || stall.to_string());
+        self.faults_end_at = self.faults_end_at.max(until);
+        self.queue.at(until, Event::AdvanceClock);
         self.stalls.push(stall);
         Some(self.stalls.len() - 1)
     }
 
-    pub fn disturbed_until(&self) -> Nanos {
-        self.disturbed_until
+    pub fn faults_end_at(&self) -> Nanos {
+        self.faults_end_at
     }
 
-    pub fn is_disturbing(&self) -> bool {
-        self.now() < self.disturbed_until
+    pub fn has_active_fault(&self) -> bool {
+        self.now() < self.faults_end_at
     }
 
-    /// Draws no further disturbances, and makes all lanes fast.
-    pub fn stop_disturbing(&mut self) {
-        self.disturbances_left = 0;
+    /// Draws no further faults, and makes all lanes fast.
+    pub fn stop_faults(&mut self) {
+        self.faults_left = 0;
         self.latency_ns_max = 100 * US;
         self.printed.clear();
-        self.print(|| "the disturbances are over".into());
+        self.print(|| "the faults are over".into());
     }
 
     pub fn count(&mut self, name: &'static str) {
         *self.counts.entry(name).or_default() += 1;
     }
 
-    /// Prints a client or a disturbance with its number.
-    pub fn announce(&mut self, number: u64, line: impl FnOnce() -> String) {
+    /// Prints a client or a fault with its number.
+    pub fn print_numbered(&mut self, number: u64, line: impl FnOnce() -> String) {
         self.printed.clear();
         self.print(|| format!("#{number}: {}", line()));
     }
 
-    /// Prints a step, unless it only repeats one since the last disturbance.
+    /// Prints a step, unless it only repeats one since the last fault.
     pub fn print(&mut self, line: impl FnOnce() -> String) {
         if self.scenario.prints {
             let line = line();
@@ -276,7 +284,7 @@ impl Lane {
         }
     }
 
-    fn words(self) -> [u64; 3] {
+    fn seed_words(self) -> [u64; 3] {
         let target = match self.target {
             Target::Shard(shard) => shard.0,
             Target::Node(node) => !(node as u64),

@@ -1,4 +1,4 @@
-//! Tests of the explorer itself. Its planted bugs are hunted by `sim --planted`.
+//! Tests of the explorer itself. Its planted bugs are searched for by `sim --planted`.
 
 use super::*;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ fn scenarios_pass_and_exercise_every_feature() {
     }
     let features = ["commits", "snapshots", "watch events", "recoveries", "splits", "merge tasks"];
     for name in features.into_iter().chain(["stalls", "losses", "leader changes", "crashes"]) {
-        assert!(totals.get(name).is_some_and(|count| *count >= 100), "few {name}: {totals:?}");
+        assert!(totals.get(name).is_some_and(|count| *count >= 100), "too few {name}: {totals:?}");
     }
 }
 
@@ -32,18 +32,18 @@ fn merge_waits_for_read_lock_that_a_split_left_beyond_the_shard() {
 }
 
 #[test]
-fn a_seed_replays_exactly_also_with_all_its_numbers_listed() {
+fn selecting_all_clients_and_faults_reproduces_the_same_run() {
     let mut hashes = BTreeSet::new();
     for seed in 0..100 {
         let report = run(seed, None);
-        assert_eq!(report, run(seed, Some((0..NUMBERS).collect())), "seed {seed}");
+        assert_eq!(report, run(seed, Some((0..NUMBER_LIMIT).collect())), "seed {seed}");
         hashes.insert(report.hash);
     }
     assert_eq!(hashes.len(), 100);
 }
 
 #[test]
-fn a_scenario_without_numbers_runs_only_its_final_calls() {
+fn scenario_without_clients_and_faults_runs_only_its_final_calls() {
     for seed in 0..20 {
         let counts = run(seed, Some(BTreeSet::new())).counts;
         assert!(

@@ -16,7 +16,7 @@ use floe_shard::{MultiRaft, ShardId};
 
 impl FaultInjector {
     /// Schedules the fault that is waiting for a candidate, if this node has one.
-    pub(crate) fn maybe_strike_candidate(&self, world: &mut World, node: usize) {
+    pub(crate) fn maybe_inject_at_candidate(&self, world: &mut World, node: usize) {
         if self.fault_awaiting_candidate.is_some() && world.roles(node).contains(&Role::Candidate) {
             world.queue.after(0, Event::InjectAtCandidate(node));
         }
@@ -77,7 +77,7 @@ pub(crate) fn fail_new_leader(world: &mut World, checkers: &mut ReplicaCheckers,
     world.count_fault(FaultKind::FailNewLeader, node);
     maybe_end_partitions(world);
     let now = world.now();
-    world.trace.note(now, &[22, node as u64], || format!("fault FailNewLeader, node {}", node + 1));
+    world.trace.record(now, &[22, node as u64], || format!("fault FailNewLeader, node {}", node + 1));
     match world.random.below(4) {
         0 => world.crash_node(checkers, node, Crash::Process, duration_ns),
         1 => world.crash_node(checkers, node, Crash::Power, duration_ns),

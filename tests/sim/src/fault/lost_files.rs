@@ -1,10 +1,10 @@
 //! The fault that deletes or empties a file or a subdirectory while its node is down, as an operator's mistake or a
 //! repair of the file system would. Outside the WAL, it may also put back an older copy or flip a bit.
 //!
-//! The node may then refuse to start, or report a corrupt replica and get it repaired. It must not carry on as if it
+//! The node may then refuse to start, or report a corrupt replica and get it repaired. It must not continue as if it
 //! had never had the data, which the checker of crash recovery would notice.
 //!
-//! A single segment of the WAL is never struck. Without its newest segment a WAL looks like one that ended earlier, and
+//! A single segment of the WAL is never lost on its own. Without its newest segment a WAL looks like one that ended earlier, and
 //! Floe does not promise to detect that.
 
 use crate::inspection::step_checks::ReplicaCheckers;
@@ -16,18 +16,18 @@ use floe_raft::Nanos;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-const OLDER: &str = "is replaced by an older copy";
+const REPLACED_BY_OLDER_COPY: &str = "is replaced by an older copy";
 
-pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node: usize, down: Nanos) {
+pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node: usize, downtime_ns: Nanos) {
     // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
     let has_settled = world.nodes[node].disk.has_settled();
     if world.nodes[node].is_retired || !has_settled {
         return;
     }
     world.count_fault(FaultKind::LostFiles, node);
-    world.damaged.insert(node);
+    world.nodes_with_data_loss.insert(node);
     let crash = *world.random.pick(&[Crash::Process, Crash::Power]);
-    world.crash_node(checkers, node, crash, down);
+    world.crash_node(checkers, node, crash, downtime_ns);
 
     let disk = &mut world.nodes[node].disk;
     let is_in_store = world.random.percent(60);
@@ -39,10 +39,10 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
     };
     let Some(path) = paths.get(world.random.index(paths.len().max(1))) else { return };
     disk.has_lost_files = true;
-    let what = match (world.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
+    let description = match (world.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
         (2, Some(older)) => {
             disk.store_files.restore_copy(path, older);
-            OLDER
+            REPLACED_BY_OLDER_COPY
         }
         (2.., _) => {
             // Most paths are not SSTables, which are the files that only a read or the scrub checks.
@@ -53,15 +53,18 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
             }
             "and an SSTable have a flipped bit"
         }
-        (kind, _) => {
-            disk.lose_files(path, kind == 0);
-            if kind == 0 { "is emptied" } else { "is deleted" }
+        (choice, _) => {
+            let is_emptied = choice == 0;
+            disk.lose_files(path, is_emptied);
+            if is_emptied { "is emptied" } else { "is deleted" }
         }
     };
     // A node that has forgotten its latest starts cannot tell that the rest of its directory is up to date.
-    world.nodes[node].identity.is_copy |= path == peers::FILE && what == OLDER;
+    world.nodes[node].identity.is_copy |= path == peers::FILE && description == REPLACED_BY_OLDER_COPY;
     world.stores.on_corrupted();
-    world.trace.note(world.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));
+    world.trace.record(world.queue.now(), &[41, node as u64], || {
+        format!("{path} of node {} {description}", node + 1)
+    });
 }
 
 fn with_directories<'a>(files: impl Iterator<Item = &'a String>) -> BTreeSet<String> {

@@ -82,18 +82,18 @@ fn restore_copy(
             may_lose_a_node(world, checkers) && elastic.is_start_known_to_all_registries(world, node)
         }
         MetaShardMode::Absent | MetaShardMode::Idle => {
-            world.damaged.len() < world.plan.replication.saturating_sub(1) / 2
+            world.nodes_with_data_loss.len() < world.plan.replication.saturating_sub(1) / 2
         }
     };
     let Some((disk, identity)) = world.nodes[node].copy.take() else { return };
-    if !may_be_another && !world.damaged.contains(&node) {
+    if !may_be_another && !world.nodes_with_data_loss.contains(&node) {
         return;
     }
 
-    world.damaged.insert(node);
+    world.nodes_with_data_loss.insert(node);
     world.end_node(checkers, node, Crash::Process);
     let now = world.now();
-    world.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
+    world.trace.record(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
     world.nodes[node].disk.restore_copy(disk);
     world.nodes[node].identity = identity.into_restored_copy();
     world.nodes[node].boot_epoch.clear();

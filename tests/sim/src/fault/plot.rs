@@ -103,7 +103,7 @@ impl FaultInjector {
         };
         if next.as_ref().map(std::mem::discriminant) != Some(waits_for) {
             let now = world.now();
-            world.trace.note(now, &[28], || format!("the fault's next stage: {next:?}"));
+            world.trace.record(now, &[28], || format!("the fault's next stage: {next:?}"));
         }
         if let Some(stage) = next {
             self.multi_stage_fault = Some(MultiStageFault { stage, until });
@@ -133,7 +133,7 @@ impl Cluster {
             return self.inject_fault_at(instead, node);
         };
         let now = self.now();
-        self.world.trace.note(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
+        self.world.trace.record(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
         self.injector.multi_stage_fault = Some(MultiStageFault { stage, until: now + DURATION_NS_MAX });
         self.world.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
     }

@@ -30,7 +30,7 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
         && world.multi_rafts().all(|(_, multi)| has_voters(multi))
     {
         let now = world.now();
-        world.trace.note(now, &[25, node as u64, shard.0], || {
+        world.trace.record(now, &[25, node as u64, shard.0], || {
             format!("{shard} of node {} is marked as corrupt", node + 1)
         });
         world.for_each_multi_raft(node, |multi| multi.record_damage(shard, REASON.into()));
@@ -40,7 +40,10 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
 /// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
 /// release.
 pub(crate) fn maybe_retire_unrepairable_node(world: &mut World, node: usize) {
-    if world.damaged.contains(&node) && world.has_older_nodes() && has_unrepairable_replica(world, node) {
+    if world.nodes_with_data_loss.contains(&node)
+        && world.has_older_nodes()
+        && has_unrepairable_replica(world, node)
+    {
         world.retire_node(node, "an older leader doesn't repair its replica".into());
     }
 }
@@ -65,7 +68,8 @@ pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaC
 }
 
 fn may_have_lost_data(world: &World) -> bool {
-    !world.damaged.is_empty() || world.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory)
+    !world.nodes_with_data_loss.is_empty()
+        || world.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory)
 }
 
 fn may_lack_a_node(world: &World) -> bool {

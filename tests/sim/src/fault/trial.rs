@@ -92,7 +92,7 @@ impl Cluster {
         if trial == Trial::SupportLapse
             && !self.run_until(IDLE_NS_MAX, |cluster| !has_requests_in_flight(&cluster.world))?
         {
-            return Err(Violation::new("one answer", "a request is still in flight in a quiet cluster"));
+            return Err(Violation::new("one response", "a request is still in flight in a quiet cluster"));
         }
         self.run_trial(trial).map(|_| ())
     }
@@ -108,7 +108,7 @@ impl Cluster {
         let TrialGroup { shard, leader, .. } = &group;
         self.world
             .trace
-            .note(now, &[29, trial as u64], || format!("{trial:?}: {shard}, led by node {}", leader + 1));
+            .record(now, &[29, trial as u64], || format!("{trial:?}: {shard}, led by node {}", leader + 1));
         let outcome = match trial {
             Trial::IsolatedLeader => {
                 self.world.isolate(group.leader, LONG_NS);

@@ -113,7 +113,7 @@ impl Wipes {
             *stage = ReadmissionStage::Evict;
         }
         let now = world.now();
-        world.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
+        world.trace.record(now, &[26, id.0], || format!("{id} has lost its directory"));
 
         let Disk { random, profile, .. } = &mut world.nodes[node].disk;
         let empty = Disk::new(random.fork(), profile.clone());

@@ -176,7 +176,7 @@ impl ReplicaCheckers {
             replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
         };
         if world.plan.meta == MetaShardMode::Elastic
-            && !world.damaged.contains(&node)
+            && !world.nodes_with_data_loss.contains(&node)
             && self.moves.has_changed((id, core), seen())
         {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
@@ -323,7 +323,7 @@ impl Cluster {
         if installs > std::mem::replace(&mut self.world.nodes[node].installs_seen, installs) {
             maybe_crash_after_snapshot_install(&mut self.world, node);
         }
-        self.injector.maybe_strike_candidate(&mut self.world, node);
+        self.injector.maybe_inject_at_candidate(&mut self.world, node);
     }
 }
 
@@ -348,7 +348,7 @@ fn check_not_recreated(
 /// the node must notice them.
 fn may_have_lost_wal_data(world: &World, node: usize) -> bool {
     let corrupts = |(kind, _): &(FaultKind, u64)| kind.destroys_data() && *kind != FaultKind::LostFiles;
-    world.damaged.contains(&node)
+    world.nodes_with_data_loss.contains(&node)
         && (!world.nodes[node].disk.has_lost_files || world.plan.faults.iter().any(corrupts))
 }
 

@@ -103,7 +103,8 @@ pub(crate) fn check_supporters_are_bound(
         .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
     for (id, _) in counted {
         // An older copy of a directory may have forgotten its promise, but its peers reject it.
-        let intact = world.multi_rafts().filter(|(host, _)| !world.damaged.contains(&index(host.id)));
+        let intact =
+            world.multi_rafts().filter(|(host, _)| !world.nodes_with_data_loss.contains(&index(host.id)));
         let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
         if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
             let detail = format!(
@@ -117,12 +118,13 @@ pub(crate) fn check_supporters_are_bound(
     Ok(())
 }
 
-/// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
+/// The shards that have no member on a corrupt disk, in a lost directory, or on a node that is gone.
 pub(crate) fn healthy_shards(world: &World, wipes: &Wipes) -> Vec<ShardId> {
     let is_healthy = |shard: &ShardId| {
         let descriptor = world.descriptor(*shard);
         let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
-        let is_gone = |node: usize| world.nodes[node].is_retired || world.damaged.contains(&node);
+        let is_gone =
+            |node: usize| world.nodes[node].is_retired || world.nodes_with_data_loss.contains(&node);
         !wipes.has_lost_member(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || world.is_rejected(id))
     };
     world.shards.iter().map(|descriptor| descriptor.shard).filter(is_healthy).collect()

@@ -292,17 +292,17 @@ impl Cluster {
         );
         let end = self.now() + TIMEOUT_NS;
         let mut recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
-        let mut carries_out = None;
+        let mut plan_to_execute = None;
         let recovery_failed = |error: RecoveryError| Violation::new("recovery", error.to_string());
         // No replica may reach this term before a plan is executed.
         let terms =
             self.world.multi_rafts().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
-            let round = self.world.random.next_u64();
+            let survey_id = self.world.random.next_u64();
             let Some(surveys) = self.send_to_survivors(&RecoveryRequest::Survey(SurveyPage {
-                survey_id: round,
-                plan_to_execute: carries_out.take(),
+                survey_id,
+                plan_to_execute: plan_to_execute.take(),
                 skipped: 0,
             }))?
             else {
@@ -316,7 +316,7 @@ impl Cluster {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
                 }
                 RecoveryStep::Store(plan) => {
-                    self.world.trace.note(self.world.queue.now(), &[30, plan.number], || {
+                    self.world.trace.record(self.world.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
                     self.disaster.rollbacks.on_plan(&plan);
@@ -324,7 +324,7 @@ impl Cluster {
                     self.send_to_survivors(&RecoveryRequest::Store(plan))?;
                 }
                 RecoveryStep::Execute(number) => {
-                    carries_out = Some(number);
+                    plan_to_execute = Some(number);
                     forced_term = u64::MAX;
                 }
                 RecoveryStep::Wait(_) => self.run_for(50 * MS)?,
@@ -384,7 +384,7 @@ impl Cluster {
                 } else if tries > 1000 {
                     return Err(Violation::new(
                         "liveness",
-                        format!("node {} doesn't answer {request:?}", node + 1),
+                        format!("node {} does not respond to {request:?}", node + 1),
                     ));
                 }
                 self.run_for(15 * MS)?;

@@ -121,7 +121,7 @@ impl Elastic {
                 vec![MemberChange { node, to: Seat::Learner }],
                 false,
             );
-            world.rare_events.meddlings += 1;
+            world.rare_events.changes_during_moves += 1;
             if !std::mem::replace(&mut self.has_invited, true) {
                 world.queue.after(0, Event::RemoveGuests);
             }
@@ -144,7 +144,7 @@ impl Elastic {
                 && world.plan.cores.len() > 1
                 && self.is_start_known_to_all_registries(world, node) =>
             {
-                world.damaged.insert(node);
+                world.nodes_with_data_loss.insert(node);
                 wipes.wipe(world, checkers, node, duration_ns);
             }
             _ => world.retire_node(node, "its machine is lost".into()),

@@ -81,7 +81,7 @@ impl Merges {
         for (at, own, report) in changes {
             world
                 .trace
-                .note(world.queue.now(), &[29, own.shard.0], || format!("{:?}: {own:?}", report.ownership));
+                .record(world.queue.now(), &[29, own.shard.0], || format!("{:?}: {own:?}", report.ownership));
             let before = std::mem::replace(&mut Arc::make_mut(&mut world.shards)[at], own.clone());
             match report.ownership.service {
                 Service::Frozen if report.parts.is_empty() => {

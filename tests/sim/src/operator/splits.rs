@@ -177,7 +177,7 @@ impl Splits {
     ) {
         world
             .trace
-            .note(world.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
+            .record(world.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
         checkers.safety.on_split_committed(index, &split);
         wipes.on_split(&world.descriptor(split.child), &split);
         checkers.moves.on_split(&split);

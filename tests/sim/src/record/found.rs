@@ -18,9 +18,11 @@ pub struct RareEvents {
     /// Cores that failed because of their disk.
     pub failed_cores: u64,
     /// Nodes that are permanently gone, because their disks were corrupt or they were lost or drained.
-    pub condemned: u64,
+    #[serde(rename = "condemned")]
+    pub retired_nodes: u64,
     /// Lease reads that clients served without going through a core.
-    pub reads_here: u64,
+    #[serde(rename = "reads_here")]
+    pub view_reads: u64,
     /// Changes of a running node's settings.
     pub tunings: u64,
     /// Nodes that joined.
@@ -30,9 +32,11 @@ pub struct RareEvents {
     /// Moves that were ordered.
     pub moves: u64,
     /// Manual membership changes that were requested in the middle of a move.
-    pub meddlings: u64,
+    #[serde(rename = "meddlings")]
+    pub changes_during_moves: u64,
     /// Handshakes that reached a different node than intended.
-    pub strays: u64,
+    #[serde(rename = "strays")]
+    pub misdirected_handshakes: u64,
     /// Contacts with a node of another cluster.
     pub strangers: u64,
     /// Splits that were committed.
@@ -48,11 +52,13 @@ pub struct RareEvents {
     /// Splits that were cancelled in time.
     pub cancelled_splits: u64,
     /// Exactly-once writes that were sent again because their outcome was unknown.
-    pub second_copies: u64,
+    #[serde(rename = "second_copies")]
+    pub resent_writes: u64,
     /// Committed expiry entries that ended client sessions.
     pub expiries: u64,
     /// Committed writes that a full session table rejected.
-    pub refused_at_bound: u64,
+    #[serde(rename = "refused_at_bound")]
+    pub rejected_by_session_table: u64,
     /// Transactions and batches that have committed.
     pub commits: u64,
     /// Cross-shard snapshots of which more than one shard was read.
@@ -74,14 +80,14 @@ impl std::ops::AddAssign for RareEvents {
         self.checkpoints += other.checkpoints;
         self.compacted_bytes += other.compacted_bytes;
         self.failed_cores += other.failed_cores;
-        self.condemned += other.condemned;
-        self.reads_here += other.reads_here;
+        self.retired_nodes += other.retired_nodes;
+        self.view_reads += other.view_reads;
         self.tunings += other.tunings;
         self.joins += other.joins;
         self.drains += other.drains;
         self.moves += other.moves;
-        self.meddlings += other.meddlings;
-        self.strays += other.strays;
+        self.changes_during_moves += other.changes_during_moves;
+        self.misdirected_handshakes += other.misdirected_handshakes;
         self.strangers += other.strangers;
         self.splits += other.splits;
         self.merges += other.merges;
@@ -94,8 +100,8 @@ impl std::ops::AddAssign for RareEvents {
         self.events += other.events;
         self.expired_rows += other.expired_rows;
         self.cancelled_splits += other.cancelled_splits;
-        self.second_copies += other.second_copies;
+        self.resent_writes += other.resent_writes;
         self.expiries += other.expiries;
-        self.refused_at_bound += other.refused_at_bound;
+        self.rejected_by_session_table += other.rejected_by_session_table;
     }
 }

@@ -78,7 +78,7 @@ impl Trace {
     }
 
     /// Records an event that concerns no single core.
-    pub fn note(&mut self, now: Nanos, words: &[u64], line: impl FnOnce() -> String) {
+    pub fn record(&mut self, now: Nanos, words: &[u64], line: impl FnOnce() -> String) {
         self.hash.word(now);
         for word in words.iter() {
             self.hash.word(*word);

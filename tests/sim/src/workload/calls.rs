@@ -36,7 +36,7 @@ impl Cluster {
             Some(answer) => {
                 let process = self.world.nodes[node].process.as_ref().expect("it was there right above");
                 let answer = process.cells.views.hold_rest(local, None, answer);
-                self.world.rare_events.reads_here += 1;
+                self.world.rare_events.view_reads += 1;
                 self.on_copy_response(client, Some(answer));
             }
             None => self.world.send_to_core(client, node, call),

@@ -466,7 +466,7 @@ impl Clients {
 }
 
 fn unexpected_response(pending: &PendingOperation, answer: &Option<Reply>) -> Violation {
-    Violation::new("answer", format!("{:?} was answered with {answer:?}", pending.kind))
+    Violation::new("valid response", format!("{:?} was answered with {answer:?}", pending.kind))
 }
 
 /// Converts a staleness bound on the nodes' clocks into true time. Each clock drifts by up to 0.5 %, so two differ

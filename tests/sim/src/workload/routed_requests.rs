@@ -40,7 +40,7 @@ struct InFlightRequest {
     /// The durability checker's id for the write.
     command: u64,
     /// Whether the write is a counter addition whose caller wants the new total.
-    wants_sum: bool,
+    wants_reply: bool,
 }
 
 impl Workload {
@@ -62,15 +62,15 @@ impl Workload {
         let cells = process.cells.clone();
 
         let mut once = None;
-        let mut wants_sum = false;
+        let mut wants_reply = false;
         if let Op::Write { command, .. } = &mut call.request
             && !world.plan.load.has_transactions
             && world.random.percent(70)
         {
             // Replies to counter additions are long, so they quickly fill their shard's session table.
             let (head, payload) = CommandHead::split(command).expect("clients send commands");
-            wants_sum = world.plan.load.uses_counters;
-            *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
+            wants_reply = world.plan.load.uses_counters;
+            *command = CommandHead { wants_reply, ..head }.join(payload);
             let fresh = (
                 ClientSession::new(world.random.next_u64().into()),
                 *world.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
@@ -88,7 +88,7 @@ impl Workload {
         }
         self.routed_requests
             .in_flight
-            .insert(client, InFlightRequest { routed_request, node, cells, command, wants_sum });
+            .insert(client, InFlightRequest { routed_request, node, cells, command, wants_reply });
         self.route(world, checkers, client);
     }
 
@@ -137,11 +137,11 @@ impl Cluster {
                 if is_in_doubt || self.world.nodes[in_flight.node].process.is_none() {
                     in_flight.node = self.world.random.index(self.world.nodes.len());
                 }
-                self.world.rare_events.second_copies += u64::from(is_in_doubt);
+                self.world.rare_events.resent_writes += u64::from(is_in_doubt);
                 self.workload.routed_requests.in_flight.insert(client, in_flight);
                 self.world.queue.after(pause + late, Event::RoutedRequest(client));
             }
-            Err(answer) if in_flight.wants_sum => {
+            Err(answer) if in_flight.wants_reply => {
                 match self.workload.clients.check_sum_reply(client, answer, &self.checkers.safety) {
                     Ok(answer) => self.workload.complete_client_call(
                         &mut self.world,

@@ -273,7 +273,7 @@ impl Cluster {
     /// undone.
     pub(crate) fn mark_transactions_in_doubt(&mut self) -> Result<(), Violation> {
         if !self.run_until(60 * SEC, |cluster| cluster.transactions.in_flight == 0)? {
-            return Err(Violation::new("one answer", "transactions outlast their deadlines after a loss"));
+            return Err(Violation::new("one response", "transactions outlast their deadlines after a loss"));
         }
         // A coordinator may keep working for this long after its client's connection has broken.
         self.run_for(3 * SEC)?;
@@ -410,10 +410,10 @@ impl Cluster {
         }
         self.require_no_locks()?;
         for client in 0..2 {
-            self.spawn_operation(|port| workload::opposed(port, client % 2 == 0), |_| {});
+            self.spawn_operation(|port| workload::write_both_ends(port, client % 2 == 0), |_| {});
         }
         self.require_no_locks()?;
-        self.spawn_operation(|port| calls::crowd(port), |_| {});
+        self.spawn_operation(|port| calls::contend_for_two_keys(port), |_| {});
         self.require_no_locks()?;
         if self.world.plan.is_combined && !self.world.disaster_phase.has_begun {
             self.spawn_operation(|port| workload::renewed_snapshot(port), |_| {});
@@ -462,7 +462,7 @@ impl Cluster {
             }
         }
         Err(Violation::new(
-            "locks stay",
+            "locks are released",
             format!("{} operations are in flight; {:?}", self.transactions.in_flight, locked(self)),
         ))
     }

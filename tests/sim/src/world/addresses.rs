@@ -156,7 +156,7 @@ impl World {
         }
         addresses.rotate_left(1);
         for (node, address) in moving.into_iter().zip(addresses) {
-            self.trace.note(self.queue.now(), &[29, node as u64], || {
+            self.trace.record(self.queue.now(), &[29, node as u64], || {
                 format!("node {} moves to {address}", node + 1)
             });
             let crash = *self.random.pick(&[Crash::Process, Crash::Power]);

@@ -152,13 +152,13 @@ impl Disk {
             Corruption::LostWrite => self.lose_frame().map(|(_, frame, _)| frame.inode),
             Corruption::MisdirectedWrite => self.misdirect_frame(),
         }?;
-        self.damaged.insert(inode);
+        self.corrupted_inodes.insert(inode);
         self.names.iter().find(|(_, named)| **named == inode).map(|(path, _)| path.clone())
     }
 
     /// Whether the disk has been corrupted.
     pub fn is_corrupted(&self) -> bool {
-        !self.damaged.is_empty() || self.has_lost_files
+        !self.corrupted_inodes.is_empty() || self.has_lost_files
     }
 
     /// Whether the simulator has caused the corruption that this message reports.
@@ -174,7 +174,7 @@ impl Disk {
 
     /// Returns the corrupted files that still exist.
     pub fn corrupted_files(&self) -> impl Iterator<Item = &DiskPath> {
-        self.names.iter().filter(|(_, inode)| self.damaged.contains(inode)).map(|(path, _)| path)
+        self.names.iter().filter(|(_, inode)| self.corrupted_inodes.contains(inode)).map(|(path, _)| path)
     }
 
     /// Replaces a sector in both the live and the durable contents.
@@ -246,7 +246,7 @@ impl Disk {
                 for (sector, bytes) in (offset / SECTOR_U64..).zip(bytes) {
                     self.put_sector(inode, sector, bytes);
                 }
-                self.damaged.insert(inode);
+                self.corrupted_inodes.insert(inode);
             }
         }
         Some(frame.inode)

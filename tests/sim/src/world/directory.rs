@@ -168,7 +168,7 @@ impl World {
 
     pub(crate) fn on_start_failed(&mut self, node: usize, error: &StartError, saw_errors: bool) {
         let Node { id, incarnation, .. } = self.nodes[node];
-        self.trace.note(self.queue.now(), &[42, id.0], || format!("{id} does not start: {error}"));
+        self.trace.record(self.queue.now(), &[42, id.0], || format!("{id} does not start: {error}"));
         let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
         self.nodes[node].disk.crash(crash);
         if matches!(error.downcast_ref(), Some(NoteError::NodeLost { .. }))

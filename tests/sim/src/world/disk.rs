@@ -218,7 +218,7 @@ pub struct Disk {
     /// The calls that would have completed if the disk were not stuck.
     held: Vec<u64>,
     pub(crate) frames: FrameLog,
-    pub(crate) damaged: BTreeSet<Inode>,
+    pub(crate) corrupted_inodes: BTreeSet<Inode>,
     /// Whether files have been deleted or emptied behind the back of its node.
     pub(crate) has_lost_files: bool,
     /// The files of the real durable store, and those that a real start keeps.
@@ -259,7 +259,7 @@ impl Disk {
             open_segments: BTreeMap::new(),
             held: Vec::new(),
             frames: FrameLog::default(),
-            damaged: BTreeSet::new(),
+            corrupted_inodes: BTreeSet::new(),
             has_lost_files: false,
             store_files: StoreFiles::default(),
             older_store_files: None,
@@ -512,7 +512,7 @@ impl Disk {
     fn replace(&mut self, path: &DiskPath, content: Content) -> Inode {
         let inode = self.open(path);
         self.frames.forget(inode);
-        self.damaged.remove(&inode);
+        self.corrupted_inodes.remove(&inode);
         let file = File { live: content.clone(), durable: content, unsynced: BTreeSet::new() };
         self.files.insert(inode, file);
         inode

@@ -91,23 +91,23 @@ impl World {
         identity.incarnations.with_start_numbers(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
-    fn judge(&self, judge: usize, judged: usize) -> Result<(), HelloRejection> {
-        self.judge_hello(judge, self.hello(judged, judge))
+    fn check_hello_from(&self, receiver: usize, sender: usize) -> Result<(), HelloRejection> {
+        self.check_hello(receiver, self.hello(sender, receiver))
     }
 
     /// Returns a node's verdict on a hello that it receives.
-    fn judge_hello(&self, judge: usize, peer: Hello) -> Result<(), HelloRejection> {
-        let own = self.hello_to(judge, peer.node);
+    fn check_hello(&self, receiver: usize, peer: Hello) -> Result<(), HelloRejection> {
+        let own = self.hello_to(receiver, peer.node);
         peer.check_meant_for(&own)?;
-        self.nodes[judge].identity.incarnations.check_peer(&own, &peer)?;
+        self.nodes[receiver].identity.incarnations.check_peer(&own, &peer)?;
         let record =
-            self.nodes[judge].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));
+            self.nodes[receiver].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));
         record.map_or(Ok(()), |record| check_against_registry(&record, &peer))
     }
 
     /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
     pub(crate) fn check_hello_is_rejected(&mut self, node: usize, hello: Hello, expected_code: RefusalCode) {
-        let verdict = self.judge_hello(node, hello);
+        let verdict = self.check_hello(node, hello);
         if !verdict.as_ref().is_err_and(|(code, _)| *code == expected_code) {
             let detail = format!("node {} responds with {verdict:?} to {hello:?}", node + 1);
             self.record_violation(Violation::new("identity", detail));
@@ -119,7 +119,7 @@ impl World {
         match self.address_of(node, peer).and_then(|address| self.endpoint_at(node, &address)) {
             Some(Endpoint::Node(other)) if other == index(peer) => return true,
             Some(Endpoint::Node(other)) => {
-                self.rare_events.strays += 1;
+                self.rare_events.misdirected_handshakes += 1;
                 self.check_hello_is_rejected(other, self.hello_to(node, peer), RefusalCode::WrongTarget);
             }
             Some(Endpoint::Stranger) => self.handshake_with_stranger(node, peer),
@@ -129,10 +129,10 @@ impl World {
     }
 
     /// Tells a node's cluster state that it has rejected a peer's directory, if only the registry objects to it.
-    fn report_directory_mismatch(&self, judge: usize, judged: usize) {
-        let (own, peer) = (self.hello(judge, judged), self.hello(judged, judge));
-        if self.nodes[judge].identity.incarnations.check_peer(&own, &peer).is_ok()
-            && let Some(cluster_state) = self.nodes[judge].cluster_state()
+    fn report_directory_mismatch(&self, receiver: usize, sender: usize) {
+        let (own, peer) = (self.hello(receiver, sender), self.hello(sender, receiver));
+        if self.nodes[receiver].identity.incarnations.check_peer(&own, &peer).is_ok()
+            && let Some(cluster_state) = self.nodes[receiver].cluster_state()
         {
             cluster_state.on_directory_mismatch(peer.node);
         }
@@ -144,9 +144,9 @@ impl World {
         self.pump_network();
     }
 
-    /// Whether `judge` rejects `judged` because it knows that node with a different directory.
-    fn rejects(&self, judge: NodeId, judged: NodeId) -> bool {
-        let verdict = self.judge(index(judge), index(judged));
+    /// Whether `receiver` rejects `sender` because it knows that node with a different directory.
+    fn rejects(&self, receiver: NodeId, sender: NodeId) -> bool {
+        let verdict = self.check_hello_from(index(receiver), index(sender));
         verdict.is_err_and(|(code, _)| code == RefusalCode::OtherStore)
     }
 
@@ -172,12 +172,12 @@ impl World {
             return false;
         }
 
-        for [judge, judged] in [ends, [ends[1], ends[0]]] {
-            let Err((code, why)) = self.judge(judge, judged) else { continue };
+        for [receiver, sender] in [ends, [ends[1], ends[0]]] {
+            let Err((code, why)) = self.check_hello_from(receiver, sender) else { continue };
             if code == RefusalCode::OtherStore {
-                self.report_directory_mismatch(judge, judged);
+                self.report_directory_mismatch(receiver, sender);
             }
-            let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
+            let copy = if code == RefusalCode::OlderCopy { sender } else { receiver };
             if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
                 self.retry_connection_later(pair);
             } else if code == RefusalCode::WrongCluster {

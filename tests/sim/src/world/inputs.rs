@@ -77,7 +77,7 @@ impl World {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_retired).collect();
         let now = self.now();
         let node = *self.random.pick(&nodes);
-        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
+        self.trace.record(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
         self.send_to_core(client, node, Call { request: Op::Meta(meta_request.into()), timeout_ns: SEC });
     }
 

@@ -29,7 +29,7 @@ impl World {
         };
         let Node { id, incarnation, .. } = self.nodes[node];
         checkers.recovery.on_process_end(id, incarnation, |shard| process.has_destroyed(shard));
-        self.trace.note(now, &[2, id.0, crash as u64], || format!("end {id} by {crash:?}"));
+        self.trace.record(now, &[2, id.0, crash as u64], || format!("end {id} by {crash:?}"));
         if let Some(store) = &mut process.store {
             store.interrupt(&self.nodes[node].disk);
         }
@@ -99,8 +99,8 @@ impl World {
             Failure::Corrupt(_) | Failure::Boot(_) if is_explained => self.retire_node(node, text),
             Failure::Disk(_) | Failure::Boot(_) if saw_errors => self.restart_later(node),
             _ => {
-                let damaged: Vec<_> = self.nodes[node].disk.corrupted_files().cloned().collect();
-                let detail = format!("{me} failed: {text}; damaged: {damaged:?}");
+                let corrupted: Vec<_> = self.nodes[node].disk.corrupted_files().cloned().collect();
+                let detail = format!("{me} failed: {text}; corrupted: {corrupted:?}");
                 self.record_violation(Violation::new("start", detail));
             }
         }
@@ -113,8 +113,8 @@ impl World {
         }
         let now = self.now();
         let incarnation = self.nodes[node].incarnation;
-        self.trace.note(now, &[23, node as u64], || format!("node {} is gone: {why}", node + 1));
-        self.rare_events.condemned += 1;
+        self.trace.record(now, &[23, node as u64], || format!("node {} is gone: {why}", node + 1));
+        self.rare_events.retired_nodes += 1;
         let kill_after_ns = self.random.skewed(10 * MS);
         self.queue.after(kill_after_ns, Event::Kill(node, incarnation));
     }

@@ -465,7 +465,7 @@ fn node_with_corrupt_disk_names_the_file_and_stays_down_without_data_loss() {
             cluster.crash_node(node, Crash::Power, 10 * MS);
             load(cluster, 600)?;
             heal_and_check(cluster)?;
-            assert_eq!(cluster.rare_events().condemned, 1, "{kind:?}: the corruption was not detected");
+            assert_eq!(cluster.rare_events().retired_nodes, 1, "{kind:?}: the corruption was not detected");
             Ok(())
         });
     }
@@ -566,7 +566,7 @@ fn node_with_an_older_copy_of_its_directory_is_rejected() {
     let plan = |seed| RunPlan { faults: vec![(FaultKind::OlderCopy, 1)], ..RunPlan::quiet(seed, 3) };
     on_plans(plan, |cluster| {
         cluster.start_faults();
-        let is_out = cluster.run_until(120 * SEC, |cluster| cluster.rare_events().condemned > 0)?;
+        let is_out = cluster.run_until(120 * SEC, |cluster| cluster.rare_events().retired_nodes > 0)?;
         assert!(is_out, "the older copy was not rejected");
         heal_and_check(cluster).map(drop)
     });
@@ -581,7 +581,7 @@ fn older_copy_is_rejected_even_after_a_wipe() {
         cluster.run_for(SEC / 2)?;
         cluster.wipe(1, MS);
         assert!(
-            cluster.run_until(10 * SEC, |cluster| cluster.rare_events().condemned > 0)?,
+            cluster.run_until(10 * SEC, |cluster| cluster.rare_events().retired_nodes > 0)?,
             "the older copy was not rejected"
         );
         cluster.run_for(SEC)

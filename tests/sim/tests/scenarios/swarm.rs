@@ -55,7 +55,7 @@ fn seeds_with_splits_reach_session_expiry_and_full_session_tables() {
         let report = run(plan);
         assert_eq!(report.failure, None, "replay with `sim --splits --ops 500 --seed {seed}`");
         found += report.found;
-        if found.expiries > 0 && found.refused_at_bound > 0 {
+        if found.expiries > 0 && found.rejected_by_session_table > 0 {
             return;
         }
     }

@@ -54,7 +54,7 @@ impl Totals {
 
     /// Fills gaps in the fault coverage. While some fault has hit some role fewer than `hits_min` times, runs later
     /// seeds that have this fault, but at most doubles the batch. Returns the pairs that are still rare.
-    fn top_up(
+    fn fill_coverage_gaps(
         &mut self,
         options: &Options,
         hits_min: u64,
@@ -149,7 +149,7 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
         return if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let hits_min = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
-    let rare = totals.top_up(options, hits_min, to, started);
+    let rare = totals.fill_coverage_gaps(options, hits_min, to, started);
     eprintln!();
     let elapsed = started.elapsed().as_secs_f64();
     let cpu = cpu_seconds();

@@ -45,7 +45,7 @@ pub struct Overrides {
     #[arg(long)]
     pub nodes: Option<usize>,
     /// Inject only these of the generated faults, numbered from 0: for example `3,7..9`, or `none`. With
-    /// --explore, the numbers select both clients and disturbances.
+    /// --explore, the numbers select both clients and faults.
     #[arg(long, value_parser = parse_faults)]
     pub only_faults: Option<FaultNumbers>,
     /// Let nodes join and leave, as every eleventh seed does by default.

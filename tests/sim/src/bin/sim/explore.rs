@@ -5,7 +5,7 @@ use crate::batch::{cpu_seconds, progress};
 use crate::change::{FaultNumbers, Overrides};
 use crate::minimise::{first_failing, minimise, print_replay, without_chunks};
 use crate::runs::{Outcome, run_all};
-use floe_sim::explorer::{Counts, NUMBERS};
+use floe_sim::explorer::{Counts, NUMBER_LIMIT};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -50,7 +50,7 @@ pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Removes clients and disturbances from a scenario while it violates `property`, and prints the steps that remain.
+/// Removes clients and faults from a scenario while it violates `property`, and prints the steps that remain.
 pub fn shrink(options: &Options, seed: u64, property: &str) -> ExitCode {
     let base = &options.overrides;
     let with_only = |numbers: &Vec<u64>| Overrides {
@@ -60,14 +60,14 @@ pub fn shrink(options: &Options, seed: u64, property: &str) -> ExitCode {
     let all = base
         .only_faults
         .as_ref()
-        .map_or_else(|| (0..NUMBERS).collect(), |numbers| numbers.0.iter().copied().collect());
+        .map_or_else(|| (0..NUMBER_LIMIT).collect(), |numbers| numbers.0.iter().copied().collect());
     // Scenarios are so short that there is no need to limit their number.
     let smallest =
         minimise(all, |numbers| without_chunks(numbers), usize::MAX, options.jobs.max(1), &mut |cases| {
             first_failing(options, seed, property, &Vec::from_iter(cases.iter().map(with_only)))
         });
     let overrides = with_only(&smallest);
-    println!("\nshrunk to {} clients and disturbances:", smallest.len());
+    println!("\nshrunk to {} clients and faults:", smallest.len());
     let last = run_all(1, [overrides.run_of(seed, true)]).recv().expect("every run sends a result");
     print_replay(&overrides, property, &last)
 }

@@ -99,10 +99,11 @@ pub fn run_planted(options: &Options) -> ExitCode {
     println!("{:<24} {:>8} {:>8} {:>10}  found by", "planted bug", "seeds", "reached", "seconds");
     let mut missed = 0;
     let bugs = Vec::from_iter(Bug::all().filter(|&bug| options.overrides.bug.is_none_or(|only| only == bug)));
-    for (&bug, earlier_hunt) in bugs.iter().zip(retry_earlier_seeds(options, &bugs, &earlier_table)) {
+    for (&bug, earlier_search) in bugs.iter().zip(retry_earlier_seeds(options, &bugs, &earlier_table)) {
         let started = Instant::now();
         let overrides = overrides_for(bug, options);
-        let Hunt { seeds, reached, found } = earlier_hunt.unwrap_or_else(|| search(options, &overrides));
+        let BugSearch { seeds, reached, found } =
+            earlier_search.unwrap_or_else(|| search(options, &overrides));
         missed += u32::from(found.is_none());
         let found = found.map_or("NOT FOUND".into(), |(seed, property)| format!("{property} (seed {seed})"));
         println!(
@@ -143,43 +144,43 @@ fn seed_in(table: &str, bug: Bug) -> Option<u64> {
 
 /// The search for one bug.
 #[derive(Default)]
-struct Hunt {
+struct BugSearch {
     seeds: u64,
     reached: u64,
     /// The seed that found the bug, and the violated property.
     found: Option<(u64, String)>,
 }
 
-impl Hunt {
+impl BugSearch {
     fn of(runs: impl Iterator<Item = RunResult>, passes_without: impl Fn(u64) -> bool) -> Self {
-        let mut hunt = Self::default();
+        let mut bug_search = Self::default();
         for run in runs {
-            hunt.seeds += 1;
-            hunt.reached += u64::from(run.has_reached_bug);
+            bug_search.seeds += 1;
+            bug_search.reached += u64::from(run.has_reached_bug);
             if let Some(property) = violated_safety_property(&run)
                 && passes_without(run.seed)
             {
-                hunt.found = Some((run.seed, property));
+                bug_search.found = Some((run.seed, property));
                 break;
             }
         }
-        hunt
+        bug_search
     }
 }
 
 /// Tries each bug with the seed that found it in an earlier search, several bugs in parallel.
-fn retry_earlier_seeds(options: &Options, bugs: &[Bug], earlier_table: &str) -> Vec<Option<Hunt>> {
-    let mut hunts = Vec::from_iter(bugs.iter().map(|_| None));
-    let rest = Mutex::new(bugs.iter().zip(&mut hunts));
+fn retry_earlier_seeds(options: &Options, bugs: &[Bug], earlier_table: &str) -> Vec<Option<BugSearch>> {
+    let mut bug_searches = Vec::from_iter(bugs.iter().map(|_| None));
+    let rest = Mutex::new(bugs.iter().zip(&mut bug_searches));
     let next = || rest.lock().expect("the lock is not poisoned").next();
     let work = || {
-        while let Some((&bug, hunt)) = next() {
+        while let Some((&bug, bug_search)) = next() {
             let Some(seed) = seed_in(earlier_table, bug) else { continue };
             let overrides = overrides_for(bug, options);
             let runs = run_all(1, [overrides.run_of(seed, false)]).into_iter().take(1);
-            let retried = Hunt::of(runs, |seed| passes_without(&overrides, seed));
+            let retried = BugSearch::of(runs, |seed| passes_without(&overrides, seed));
             if retried.found.is_some() {
-                *hunt = Some(retried);
+                *bug_search = Some(retried);
             }
         }
     };
@@ -188,14 +189,14 @@ fn retry_earlier_seeds(options: &Options, bugs: &[Bug], earlier_table: &str) -> 
             scope.spawn(work);
         }
     });
-    hunts
+    bug_searches
 }
 
-fn search(options: &Options, overrides: &Overrides) -> Hunt {
+fn search(options: &Options, overrides: &Overrides) -> BugSearch {
     let count = if overrides.explore { options.planted_scenarios } else { options.planted_seeds };
     let owned = overrides.clone();
     let runs = run_all(options.jobs, (0..count).map(move |seed| owned.run_of(seed, false)));
-    Hunt::of(runs.into_iter().take(count as usize), |seed| passes_without(overrides, seed))
+    BugSearch::of(runs.into_iter().take(count as usize), |seed| passes_without(overrides, seed))
 }
 
 fn violated_safety_property(finished: &RunResult) -> Option<String> {

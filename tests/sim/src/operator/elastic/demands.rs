@@ -66,7 +66,7 @@ impl Cluster {
             self.require_readmissions()?;
             return self.require_splits_finished();
         }
-        for node in self.world.damaged.clone() {
+        for node in self.world.nodes_with_data_loss.clone() {
             self.world.retire_node(node, "its directory is lost".into());
         }
         self.require_splits_finished()?;

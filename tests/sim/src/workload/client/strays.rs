@@ -124,7 +124,7 @@ impl Clients {
                 };
                 if is_unexpected {
                     return Err(Violation::new(
-                        "answer",
+                        "valid response",
                         format!("a valid request was rejected: {refusal:?}"),
                     ));
                 }

@@ -117,7 +117,7 @@ async fn crash_with_claim(port: &Arc<dyn ClientPort>, key: SmallBytes) {
 
 /// Runs five calls that contend for two keys and write them in both orders. One call is slow, and plain puts to one
 /// of the keys continue throughout.
-pub(crate) async fn crowd(port: Arc<dyn ClientPort>) {
+pub(crate) async fn contend_for_two_keys(port: Arc<dyn ClientPort>) {
     let last = port.checkers().keys - 2;
     let keys = [0, last].map(|at| port.key(at));
     let has_ended = Arc::new(AtomicBool::new(false));

@@ -50,7 +50,8 @@ impl TransactionHarness {
         for (key, age_ns) in deleted.into_iter().filter(|(key, _)| key.starts_with(PREFIX)) {
             self.lock().expired_rows += 1;
             if age_ns < TTL_NS {
-                self.checkers().fail("never early", format!("{key:?} has expired after only {age_ns} ns"));
+                self.checkers()
+                    .fail("no early expiry", format!("{key:?} has expired after only {age_ns} ns"));
             }
         }
     }

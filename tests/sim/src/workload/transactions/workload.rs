@@ -40,7 +40,7 @@ pub(crate) async fn any(port: Arc<dyn ClientPort>) {
 }
 
 /// Reads all keys and writes one at each end of the key space, in either order. Retries until that commits.
-pub(crate) async fn opposed(port: Arc<dyn ClientPort>, is_reversed: bool) {
+pub(crate) async fn write_both_ends(port: Arc<dyn ClientPort>, is_reversed: bool) {
     let until = port.now() + 30 * SEC;
     let last = port.checkers().keys - 2;
     let mut changes = [0, last].map(|at| Change::Put(port.key(at), "".into()));
@@ -65,7 +65,7 @@ pub(crate) async fn renewed_snapshot(port: Arc<dyn ClientPort>) {
     let writer = port.clone();
     let write = start(async move {
         writer.sleep(SEC).await;
-        opposed(writer, false).await;
+        write_both_ends(writer, false).await;
     });
     let gone = port.snapshot_for(KeyRange::all(), 3).await;
     if gone > 0 {

@@ -14,7 +14,7 @@ pub struct DiskCopy {
     change_next: u64,
     files: BTreeMap<Inode, File>,
     inode_next: Inode,
-    damaged: BTreeSet<Inode>,
+    corrupted_inodes: BTreeSet<Inode>,
     has_lost_files: bool,
     store_files: StoreFiles,
     machine_files: MachineFiles,
@@ -44,7 +44,7 @@ impl Disk {
             change_next: self.change_next,
             files: self.files.clone(),
             inode_next: self.inode_next,
-            damaged: self.damaged.clone(),
+            corrupted_inodes: self.corrupted_inodes.clone(),
             has_lost_files: self.has_lost_files,
             store_files: self.store_files.copy(),
             machine_files: self.machine_files.copy(),
@@ -61,7 +61,7 @@ impl Disk {
             dirs,
             changes,
             files,
-            damaged,
+            corrupted_inodes,
             has_lost_files,
             store_files,
             machine_files,
@@ -74,7 +74,7 @@ impl Disk {
         self.dirs = dirs;
         self.changes = changes;
         self.files = files;
-        self.damaged = damaged;
+        self.corrupted_inodes = corrupted_inodes;
         self.has_lost_files = has_lost_files;
         self.store_files = store_files;
         self.machine_files = machine_files;

@@ -7,8 +7,8 @@ impl Disk {
     /// Durably deletes a file or a directory. If `is_emptied`, only truncates each file there to zero bytes instead.
     pub(crate) fn lose_files(&mut self, top: &str, is_emptied: bool) {
         self.store_files.lose_files(top, is_emptied);
-        let is_struck = |path: &str| Path::new(path).starts_with(top);
-        for path in Vec::from_iter(self.names.keys().filter(|path| is_struck(path)).cloned()) {
+        let is_lost = |path: &str| Path::new(path).starts_with(top);
+        for path in Vec::from_iter(self.names.keys().filter(|path| is_lost(path)).cloned()) {
             if is_emptied {
                 self.replace(&path, Content::default());
             } else {
@@ -19,6 +19,6 @@ impl Disk {
         for dir in self.dirs.clone() {
             self.sync_dir(&dir, self.change_next);
         }
-        self.dirs.retain(|dir| is_emptied || !is_struck(dir));
+        self.dirs.retain(|dir| is_emptied || !is_lost(dir));
     }
 }

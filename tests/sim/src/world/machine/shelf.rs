@@ -379,7 +379,7 @@ impl StateMachine for ModelStore {
         if let Some(saved) = Checkpoint::decode(snapshot) {
             return self.load_checkpoint(saved).map_err(BadPayload::Malformed);
         }
-        let name = TreeRef::decode(snapshot).ok_or_else(|| "not the name of a shelf's tree".to_owned());
+        let name = TreeRef::decode(snapshot).ok_or_else(|| "not the name of a model store's tree".to_owned());
         name.and_then(|name| self.load_tree(&name)).map_err(BadPayload::Malformed)
     }
 

@@ -12,21 +12,21 @@ use floe_shard::{LeaderRequest, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct Effects {
+pub(super) struct WriteObserver {
     /// The checker's number for each transaction that was staged.
     writers: BTreeMap<TransactionId, usize>,
     /// The commands that some leader has applied, by shard and version.
     applied: BTreeSet<(ShardId, u64)>,
 }
 
-impl Effects {
+impl WriteObserver {
     /// Follows the commits in one round. Such a transaction takes effect as soon as anybody acts on its commit, which
     /// is before any of its values is written.
     pub fn on_sent(&mut self, op: &Op, committed: &mut CommittedState) {
         if let Some(TransactionStep::Stage { id, part, .. }) = step_of(op) {
-            let writer_in =
+            let writer_of_change =
                 |change: &Change| if let Change::Put(_, value) = change { writer_of(value) } else { None };
-            self.writers.extend(part.changes.iter().find_map(writer_in).map(|writer| (id, writer)));
+            self.writers.extend(part.changes.iter().find_map(writer_of_change).map(|writer| (id, writer)));
         } else if let Op::Leader(_, request) = op
             && let LeaderRequest::Cleanup(cleanup) = &**request
             && !matches!(cleanup, Cleanup::Decide { .. })
@@ -47,7 +47,7 @@ impl Effects {
                 if let Some(row) =
                     checkers.history.row_at(&key, version - 1).filter(|row| row.version > swept_through)
                 {
-                    checkers.fail("never early", format!("{key:?} is swept at version {}", row.version));
+                    checkers.fail("no early expiry", format!("{key:?} is swept at version {}", row.version));
                 }
             }
         }
