@@ -15,8 +15,8 @@ mod controls;
 mod processes;
 
 use crate::checker::Violation;
-use crate::fault::ambush::{crash_after_snapshot_install, fail_new_leader};
 use crate::fault::older_copy::advance_older_copy;
+use crate::fault::triggered::{crash_after_snapshot_install, fail_new_leader};
 use crate::fault::wipe::Wipes;
 use crate::fault::{FaultInjector, restart_followers};
 use crate::inspection::step_checks::ReplicaCheckers;

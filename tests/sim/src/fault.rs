@@ -13,27 +13,27 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `ambush`, `plot` | faults that wait for an event; faults with several stages |
-//! | `disks`, `lost_files`, `spoil` | failing disks, lost files and corrupt replicas |
+//! | `triggered`, `multi_stage` | faults that wait for an event; faults with several stages |
+//! | `disks`, `lost_files`, `corrupt_replicas` | failing disks, lost files and corrupt replicas |
 //! | `wipe`, `older_copy` | data directories that are lost, or replaced by an older copy |
 //! | `support`, `trial` | faults that disturb a single Raft group, under load and when it is idle |
 
-pub(crate) mod ambush;
+pub(crate) mod corrupt_replicas;
 mod disks;
 mod lost_files;
+mod multi_stage;
 pub(crate) mod older_copy;
-mod plot;
-pub(crate) mod spoil;
 pub(crate) mod support;
 pub mod trial;
+pub(crate) mod triggered;
 pub mod wipe;
 
-use self::plot::MultiStageFault;
+use self::multi_stage::MultiStageFault;
 use crate::cluster::Cluster;
+use crate::fault::corrupt_replicas::{corrupt_random_replica, has_unrepairable_replica};
 use crate::fault::disks::inject_disk_fault;
 use crate::fault::lost_files::lose_files;
 use crate::fault::older_copy::copy_directory;
-use crate::fault::spoil::{corrupt_random_replica, has_unrepairable_replica};
 use crate::fault::support::{
     end_starvation, fail_random_leader_replica, has_failed_replica, slow_random_links, starve_random_replica,
 };
@@ -45,7 +45,7 @@ use crate::record::coverage::Role;
 use crate::workload::{FIRST_BURST_CLIENT, Workload};
 use crate::world::World;
 use crate::world::clock::{MS, SEC};
-use crate::world::damage::Corruption;
+use crate::world::corruption::Corruption;
 use crate::world::disk::Crash;
 use crate::world::event::Event;
 use floe_os::space::Fill;
@@ -211,12 +211,12 @@ impl Cluster {
             FaultKind::PowerCut => world.crash_node(checkers, node, Crash::Power, duration_ns),
             FaultKind::PowerCutAll => world.power_cut_all(checkers, duration_ns),
             FaultKind::Partition => partition(world, duration_ns),
-            // This fault normally strikes after an election (`ambush.rs`). Drawing it provokes one.
+            // This fault normally strikes after an election (`triggered.rs`). Drawing it provokes one.
             FaultKind::IsolateLeader | FaultKind::FailNewLeader => {
                 isolate_in_random_direction(world, node, duration_ns)
             }
             FaultKind::RestartLeaseFollowers => begin_restarting_lease_followers(world, node, duration_ns),
-            // This one normally strikes after a snapshot install (`ambush.rs`). Drawing it makes a node fall behind.
+            // This one normally strikes after a snapshot install (`triggered.rs`). Drawing it makes a node fall behind.
             FaultKind::CrashAfterSnapshotInstall => {
                 world.isolate(node, (4 * duration_ns).min(DURATION_NS_MAX))
             }

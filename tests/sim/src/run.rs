@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::RunPlan;
 use crate::record::coverage::Coverage;
-use crate::record::found::RareEvents;
+use crate::record::rare_events::RareEvents;
 use crate::workload::client::{ClientId, Counts};
 use crate::workload::{FIRST_PROBE_CLIENT, Traffic, Workload};
 use crate::world::clock::{MS, SEC};

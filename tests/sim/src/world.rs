@@ -10,7 +10,7 @@
 //! | `inputs` | delivers frames and requests to the cores |
 //! | `replicas` | what the running replicas show, such as leaders, members and leases |
 //! | `disk_faults` | makes a disk slow, stuck, failing or full |
-//! | `disk`, `content`, `damage` | files with separate live and durable contents; corruption |
+//! | `disk`, `content`, `corruption` | files with separate live and durable contents; corruption |
 //! | `node`, `lifecycle` | nodes, and how their processes start, stop and fail |
 //! | `addresses`, `hellos` | peer discovery and the connection handshake |
 //! | `store`, `directory`, `environment` | the real store and start, on a simulated file system |
@@ -19,8 +19,8 @@
 pub(crate) mod addresses;
 pub mod clock;
 pub(crate) mod content;
+pub mod corruption;
 pub(crate) mod counter;
-pub mod damage;
 pub(crate) mod directory;
 pub mod disk;
 mod disk_faults;
@@ -40,7 +40,7 @@ use crate::checker::Violation;
 use crate::plan::older_nodes::OlderNodes;
 use crate::plan::{FaultKind, RunPlan};
 use crate::record::coverage::Coverage;
-use crate::record::found::RareEvents;
+use crate::record::rare_events::RareEvents;
 use crate::record::trace::Trace;
 use crate::world::addresses::Addresses;
 use crate::world::clock::Queue;

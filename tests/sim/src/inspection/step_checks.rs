@@ -17,10 +17,10 @@ use crate::checker::recovery::CrashRecoveryChecker;
 use crate::checker::votes::{Ballot, VoteChecker};
 use crate::checker::{Violation, recovery};
 use crate::cluster::Cluster;
-use crate::fault::ambush::maybe_crash_after_snapshot_install;
-use crate::fault::spoil::{
+use crate::fault::corrupt_replicas::{
     check_corruption_is_explained, check_log_losses_are_explained, maybe_retire_unrepairable_node,
 };
+use crate::fault::triggered::maybe_crash_after_snapshot_install;
 use crate::fault::wipe::Wipes;
 use crate::inspection::support::check_supporters_are_bound;
 use crate::operator::merges::Merges;

@@ -19,8 +19,8 @@
 //! A combined run repeats this for as long as two nodes are left. Its watches and expiry continue throughout.
 
 mod fork;
-mod returns;
-mod rewinds;
+mod lost_nodes;
+mod rollbacks;
 mod versions;
 
 use crate::checker::Violation;
@@ -54,7 +54,7 @@ pub(crate) struct Disaster {
     /// The puts that were acknowledged.
     acknowledged: Vec<AcknowledgedPut>,
     survivors: Vec<usize>,
-    rollbacks: rewinds::Rollbacks,
+    rollbacks: rollbacks::Rollbacks,
 }
 
 pub(crate) type Key = [u8; 2];

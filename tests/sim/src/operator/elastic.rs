@@ -9,7 +9,7 @@
 //! node, so that healing can bring every shard back. Nodes join one at a time, because their ids determine their
 //! indexes in the simulator.
 
-mod demands;
+mod settling;
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;

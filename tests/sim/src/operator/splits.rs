@@ -12,7 +12,7 @@
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
-use crate::fault::spoil::restore_lost_majorities;
+use crate::fault::corrupt_replicas::restore_lost_majorities;
 use crate::fault::wipe::Wipes;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::operator::elastic::OPERATOR;

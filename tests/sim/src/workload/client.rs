@@ -32,8 +32,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 mod keys;
+mod misrouted;
 mod scans;
-mod strays;
 mod writes;
 
 /// A client's number.

@@ -29,7 +29,7 @@ pub use copy::DiskCopy;
 pub use crash::Crash;
 
 use crate::world::content::{Content, SECTOR, SECTOR_U64, encoded};
-use crate::world::damage::FrameLog;
+use crate::world::corruption::FrameLog;
 use crate::world::machine::MachineFiles;
 use crate::world::store::StoreFiles;
 use bytes::Bytes;

@@ -6,7 +6,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `shelf` | the model store |
+//! | `model_store` | the model store |
 //! | `files` | the simulated files of all model stores on a node |
 //! | `stage` | receives a leader's snapshot into those files |
 //! | `export` | offers a state to a follower as a set of files |
@@ -15,14 +15,14 @@
 mod checkpoint;
 mod export;
 mod files;
-mod shelf;
+mod model_store;
 mod stage;
 #[cfg(test)]
 mod tests;
 
 pub use files::MachineFiles;
 pub(crate) use files::{Applied, OpenedFiles};
-pub use shelf::ModelStore;
+pub use model_store::ModelStore;
 
 use crate::plan::{FaultKind, RunPlan};
 use crate::world::clock::MS;
@@ -72,7 +72,7 @@ impl Machine {
 /// Returns the tree that a snapshot file names, if any.
 pub(crate) fn tree_of(snapshot: &Bytes) -> Option<u64> {
     let (_, body) = open_dump(snapshot).ok()?;
-    let of_model = shelf::TreeRef::decode(&body).map(|name| name.tree);
+    let of_model = model_store::TreeRef::decode(&body).map(|name| name.tree);
     of_model
         .or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)
         .or_else(|| crate::world::store::tree_of(&body))

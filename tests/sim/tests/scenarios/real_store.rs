@@ -1,7 +1,7 @@
 //! Seeds that run the real durable store.
 
 use floe_sim::plan::RunPlan;
-use floe_sim::record::found::RareEvents;
+use floe_sim::record::rare_events::RareEvents;
 use floe_sim::run::run;
 use floe_sim::world::machine::Machine;
 

@@ -46,7 +46,7 @@ fn fixed_seeds_pass() {
 
 #[test]
 fn seeds_with_splits_reach_session_expiry_and_full_session_tables() {
-    let mut found = floe_sim::record::found::RareEvents::default();
+    let mut found = floe_sim::record::rare_events::RareEvents::default();
     for seed in 0..20 {
         let mut plan = RunPlan::draw(seed);
         plan.add_splits();
@@ -64,7 +64,7 @@ fn seeds_with_splits_reach_session_expiry_and_full_session_tables() {
 
 #[test]
 fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
-    let mut found = floe_sim::record::found::RareEvents::default();
+    let mut found = floe_sim::record::rare_events::RareEvents::default();
     // Seeds 1, 4 and 7 have watches and expiry.
     for seed in [1, 4, 7, 2, 3] {
         let mut plan = RunPlan::draw(seed);

@@ -5,7 +5,7 @@ use crate::runs::{Run, run_all};
 use floe_sim::plan::{FaultKind, RunPlan};
 use floe_sim::record::coverage;
 use floe_sim::record::coverage::{Coverage, Role};
-use floe_sim::record::found::RareEvents;
+use floe_sim::record::rare_events::RareEvents;
 use floe_sim::run::{FAULTS_MIN, Report};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use crate::Options;
 use crate::batch::{cpu_seconds, progress};
-use crate::change::{FaultNumbers, Overrides};
 use crate::minimise::{first_failing, minimise, print_replay, without_chunks};
+use crate::overrides::{FaultNumbers, Overrides};
 use crate::runs::{Outcome, run_all};
 use floe_sim::explorer::{Counts, NUMBER_LIMIT};
 use std::process::ExitCode;

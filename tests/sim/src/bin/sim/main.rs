@@ -12,16 +12,16 @@
 //!   linearizability checker itself.
 
 mod batch;
-mod change;
+mod determinism;
 mod explore;
-mod judge;
+mod linearizability;
 mod minimise;
+mod overrides;
 mod planted;
 mod runs;
-mod twice;
 
-use change::Overrides;
 use clap::Parser;
+use overrides::Overrides;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -89,13 +89,13 @@ struct Options {
 #[derive(clap::Subcommand, Clone, Debug)]
 enum Command {
     /// Check whether a recorded history of a register or a map is linearizable.
-    #[command(after_help = judge::CHECK_HISTORY_HELP)]
+    #[command(after_help = linearizability::CHECK_HISTORY_HELP)]
     CheckHistory {
         /// The history: one operation per line, in Jepsen's EDN or in JSON, or a vector of operations.
         file: PathBuf,
         /// The model to check the history against.
-        #[arg(long, value_enum, default_value_t = judge::ModelOption::Register)]
-        model: judge::ModelOption,
+        #[arg(long, value_enum, default_value_t = linearizability::ModelOption::Register)]
+        model: linearizability::ModelOption,
         /// Give up after this many seconds.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
@@ -192,10 +192,10 @@ fn main() -> ExitCode {
     let options = Options::parse();
     match &options.command {
         Some(Command::CheckHistory { file, model, seconds }) => {
-            return judge::check_history(file, *model, *seconds);
+            return linearizability::check_history(file, *model, *seconds);
         }
         Some(Command::CheckRandom { histories, first, seconds, jobs }) => {
-            return judge::check_random(*first..first.saturating_add(*histories), *seconds, *jobs);
+            return linearizability::check_random(*first..first.saturating_add(*histories), *seconds, *jobs);
         }
         None => {}
     }
@@ -208,7 +208,7 @@ fn main() -> ExitCode {
         _ if options.planted => planted::run_planted(&options),
         (_, Some(seed)) => minimise::run_minimise(&options, seed),
         (Some(seed), _) => run_seed(&options, seed),
-        (None, None) if options.twice => twice::run_twice(&options, range),
+        (None, None) if options.twice => determinism::run_twice(&options, range),
         (None, None) if options.overrides.explore => explore::run_scenarios(&options, range),
         (None, None) => batch::run_seeds(&options, range),
     }

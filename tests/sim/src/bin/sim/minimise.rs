@@ -7,7 +7,7 @@
 //! place.
 
 use crate::Options;
-use crate::change::{FaultNumbers, Overrides, kinds};
+use crate::overrides::{FaultNumbers, Overrides, kinds};
 use crate::runs::{RunResult, run_all};
 use floe_sim::run::Report;
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@
 //! next change to how plans are drawn.
 
 use crate::Options;
-use crate::change::Overrides;
+use crate::overrides::Overrides;
 use crate::runs::{RunResult, run_all};
 use floe_raft::Planted;
 use floe_sim::plan::Bug;

@@ -1,7 +1,7 @@
 //! A model store's checkpoint: a snapshot that contains the state itself, and leaves the tree unchanged. The durable
 //! store's checkpoint contains only the rows that its tree lacks, but that makes no difference to the shard layer.
 
-use super::shelf::decode_full_snapshot;
+use super::model_store::decode_full_snapshot;
 use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::{Dump, MemoryStore, StateMachine};

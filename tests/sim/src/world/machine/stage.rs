@@ -3,7 +3,7 @@
 
 use super::export::open_manifest;
 use super::files::{Flushed, OpenedFiles};
-use super::shelf::{TreeRef, decode_full_snapshot};
+use super::model_store::{TreeRef, decode_full_snapshot};
 use bytes::Bytes;
 use floe_shard::{DumpHead, FilePosition, Job, JobDone, ShardId, Stage};
 use std::sync::atomic::{AtomicBool, Ordering};

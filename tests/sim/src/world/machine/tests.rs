@@ -2,7 +2,7 @@
 //! trees are removed.
 
 use super::files::MachineFiles;
-use super::shelf::ModelStore;
+use super::model_store::ModelStore;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_raft::Mark;

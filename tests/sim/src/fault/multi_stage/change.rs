@@ -3,7 +3,7 @@
 
 use super::FaultStage;
 use crate::fault::FaultInjector;
-use crate::fault::plot::isolate_pair;
+use crate::fault::multi_stage::isolate_pair;
 use crate::fault::wipe::Wipes;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;

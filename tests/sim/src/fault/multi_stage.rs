@@ -7,20 +7,20 @@
 
 mod change;
 mod disk;
-mod loan;
 mod start;
+mod transfer;
 
 use crate::cluster::Cluster;
 use crate::fault::FaultInjector;
-use crate::fault::plot::change::{
+use crate::fault::multi_stage::change::{
     add_replica_again, begin_concurrent_changes, begin_replacing_replica, connect_to_new_replica,
     reconnect_first_leader,
 };
-use crate::fault::plot::disk::{
+use crate::fault::multi_stage::disk::{
     await_log_overwrite, begin_overwriting_unsynced_log, cut_power_once_durable, reconnect_old_leader,
 };
-use crate::fault::plot::loan::transfer_back;
-use crate::fault::plot::start::{begin_crashing_during_startup, crash_again, fill_disk_once_started};
+use crate::fault::multi_stage::start::{begin_crashing_during_startup, crash_again, fill_disk_once_started};
+use crate::fault::multi_stage::transfer::transfer_back;
 use crate::fault::wipe::Wipes;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
@@ -58,7 +58,7 @@ pub(crate) enum FaultStage {
     /// Waits for the old leader's durable index to advance.
     AwaitDurableIndex(disk::OverwriteUnsyncedLog),
     /// Waits for the new leader to commit some writes ([`FaultKind::LeadershipTransfer`]).
-    AwaitCommitsAfterTransfer(loan::TransferAndBack),
+    AwaitCommitsAfterTransfer(transfer::TransferAndBack),
     /// Waits until this time, so that the consequences can play out.
     WaitUntil(Nanos),
 }

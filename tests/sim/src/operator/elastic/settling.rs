@@ -4,7 +4,7 @@
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
-use crate::fault::spoil::restore_lost_majorities;
+use crate::fault::corrupt_replicas::restore_lost_majorities;
 use crate::operator::elastic::{Elastic, active_nodes};
 use crate::plan::MetaShardMode;
 use crate::world::World;
