@@ -454,7 +454,7 @@ impl Engine {
     /// repaired since.
     #[doc(hidden)]
     pub fn corruption_found(&self) -> Vec<(ShardId, String)> {
-        self.metrics.iter().flat_map(|core| core.damage.lock().clone()).collect()
+        self.metrics.iter().flat_map(|core| core.corruption_found.lock().clone()).collect()
     }
 
     /// The status of the node's cores and replicas. This queries each core, and blocks for up to 2 s if one is

@@ -66,7 +66,7 @@
 //! iteration of this event loop (a *turn*), the worker steps its replicas (crate `floe-shard`), writes one frame to
 //! the `wal`, and sends one frame (`codec`) to each peer.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files"))]
 #![deny(unsafe_code)]
 
 // The supported API consists of the re-exports below and the modules that appear in the documentation. The hidden

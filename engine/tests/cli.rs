@@ -1,6 +1,6 @@
 //! Tests of `floe wal` on a real data directory.
 
-#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
+#![allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files")]
 
 use floe::{Config, Engine};
 use serde_json::Value;
@@ -47,9 +47,9 @@ fn wal_verify_detects_corruption_and_inspect_lists_contents() {
 
     let segment = json(&intact)["streams"][0]["segments"][0]["file"].as_str().expect("a path").to_owned();
     corrupt(&dir.path().join(&segment), 8192 + 100);
-    let damaged = floe_wal("verify", dir.path(), &["--json"]);
-    assert_eq!(damaged.status.code(), Some(1), "{damaged:?}");
-    let finding = &json(&damaged)["streams"][0]["findings"][0];
+    let corrupted = floe_wal("verify", dir.path(), &["--json"]);
+    assert_eq!(corrupted.status.code(), Some(1), "{corrupted:?}");
+    let finding = &json(&corrupted)["streams"][0]["findings"][0];
     assert_eq!((finding["file"].as_str(), finding["offset"].as_u64()), (Some(&*segment), Some(8192)));
     assert_eq!(finding["shards"][0], 1, "{finding}");
     let text = floe_wal("verify", dir.path(), &[]);

@@ -1,6 +1,6 @@
 //! Tests of the I/O drivers, with scripted workers in place of the real one.
 
-#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
+#![allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files")]
 #![allow(clippy::unwrap_used)]
 
 use floe::{driver, metrics, transport};

@@ -2,7 +2,7 @@
 //!
 //! The test uses up the file descriptors of its process, which is why it has a binary of its own.
 
-#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
+#![allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files")]
 #![allow(clippy::unwrap_used, reason = "a test that can't continue says where")]
 
 use floe::{Engine, OpenError};

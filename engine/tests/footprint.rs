@@ -1,7 +1,7 @@
 //! Checks how many threads and how much disk space an empty embedded engine uses. The test counts the threads of its
 //! process, which is why it has its own binary.
 
-#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
+#![allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files")]
 #![allow(clippy::unwrap_used, reason = "a test that can't continue says where")]
 
 use floe::{Config, Engine};

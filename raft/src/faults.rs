@@ -30,9 +30,9 @@ impl Raft {
     /// ahead of that snapshot. If `may_lead` is false, the replica steps down and does not campaign, even as the
     /// only voter.
     #[doc(hidden)]
-    pub fn set_corrupt(&mut self, now: Nanos, damaged: bool, may_lead: bool) {
+    pub fn set_corrupt(&mut self, now: Nanos, is_corrupt: bool, may_lead: bool) {
         self.advance_clock(now);
-        self.faults.set(Faults::CORRUPT, damaged);
+        self.faults.set(Faults::CORRUPT, is_corrupt);
         self.faults.set(Faults::MUST_NOT_LEAD, !may_lead);
         if !may_lead && !matches!(self.role, Role::Follower(_)) {
             self.wake(now, now);

@@ -44,7 +44,7 @@
 //! | what is replicated besides the rows | `system_state`, which holds the `session_table` and the `locks` |
 //! | transactions and watches | `transaction` (`Participant`), `changes` (`ChangeBuffer`, `ParkedPolls`) |
 //! | snapshots | `snapshot_state` (`SaveState`, `Outgoing`, `Incoming`), `snapshot_file` |
-//! | splits, merges and repairs | `split_state`, `merge`, `damage` |
+//! | splits, merges and repairs | `split_state`, `merge`, `impairment` |
 //! | the cores of other nodes | `peer_cores` |
 //!
 //! **3. `Replica`** (`replica`) combines that state with a Raft group and a state machine, and all of its methods are
@@ -127,9 +127,9 @@ pub mod command;
 mod compat;
 mod config;
 mod cursor;
-mod damage;
 pub mod descriptor;
 pub mod ids;
+mod impairment;
 mod job;
 #[doc(hidden)]
 pub mod kinds;

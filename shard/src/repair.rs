@@ -1,4 +1,4 @@
-//! [`Repairs`] replaces the state of a corrupt (*damaged*) replica with a snapshot from the leader, in place.
+//! [`Repairs`] replaces the state of a corrupt replica with a snapshot from the leader, in place.
 //!
 //! The replica keeps its term, its vote and its log. It therefore continues to vote and acknowledge, and the
 //! shard's membership does not change.
@@ -35,8 +35,8 @@
 //!   change until it is repaired.
 //! - The old files are deleted only when the WAL record of the new snapshot is durable.
 
-use crate::damage::{Damage, Severity};
 use crate::ids::{CoreAddr, ShardId};
+use crate::impairment::{Impairment, Severity};
 use crate::leadership::{Successor, successors};
 use crate::outbox::TurnOutbox;
 use crate::peer_cores::Peers;
@@ -103,7 +103,7 @@ pub enum RepairEvent {
 pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
     /// The replicas that know of corrupt members.
-    with_damaged_members: BTreeSet<usize>,
+    with_corrupt_members: BTreeSet<usize>,
     /// The value of [`crate::StoreInternals::corruption_count`] when all machines were last examined.
     count_seen: u64,
     pub(crate) events: Vec<RepairEvent>,
@@ -116,9 +116,10 @@ impl Repairs {
 
     /// Whether a replica has had I/O errors for so long that they are unlikely to be transient.
     pub(crate) fn has_persistent_io_errors(&self, table: &ReplicaTable) -> bool {
-        let mut all = self.slots().filter_map(|slot| table[slot].work.damage.as_ref());
-        all.any(|damage| {
-            damage.severity == Severity::IoErrors && table.now() >= damage.found_at + PERSISTENT_AFTER_NS
+        let mut all = self.slots().filter_map(|slot| table[slot].work.impairment.as_ref());
+        all.any(|impairment| {
+            impairment.severity == Severity::IoErrors
+                && table.now() >= impairment.found_at + PERSISTENT_AFTER_NS
         })
     }
 
@@ -137,22 +138,22 @@ impl Repairs {
         let is_new = self.slots.insert(slot);
         debug_assert_eq!(
             is_new,
-            replica.work.damage.is_none(),
+            replica.work.impairment.is_none(),
             "{}: slot {slot} is tracked wrongly",
             replica.shard
         );
-        let is_first_damage = severity > Severity::IoErrors && !replica.is_damaged();
-        if is_first_damage {
+        let is_newly_corrupt = severity > Severity::IoErrors && !replica.is_corrupt();
+        if is_newly_corrupt {
             self.events.push(RepairEvent::Found(replica.shard, reason.clone()));
         } else if is_new {
             self.events.push(RepairEvent::IoErrorsBegan(replica.shard, reason.clone()));
         }
 
-        let new = || Box::new(Damage { found_at: now, leader_known_at: now, ..Damage::default() });
-        let damage = replica.work.damage.get_or_insert_with(new);
-        damage.severity = damage.severity.max(severity);
-        if is_new || is_first_damage {
-            damage.reason = reason;
+        let new = || Box::new(Impairment { found_at: now, leader_known_at: now, ..Impairment::default() });
+        let impairment = replica.work.impairment.get_or_insert_with(new);
+        impairment.severity = impairment.severity.max(severity);
+        if is_new || is_newly_corrupt {
+            impairment.reason = reason;
         }
 
         self.advance(slot, peers, table, outbox);
@@ -171,7 +172,7 @@ impl Repairs {
             self.record_impaired(slot, reason, Severity::Corrupt, peers, table, outbox);
         } else if let Some(reason) = table[slot].machine.internals().io_error() {
             self.record_impaired(slot, reason, Severity::IoErrors, peers, table, outbox);
-        } else if !table[slot].is_damaged() {
+        } else if !table[slot].is_corrupt() {
             self.clear(slot, table);
         }
     }
@@ -183,13 +184,13 @@ impl Repairs {
         }
         let now = table.now();
         let replica = &mut table[slot];
-        let event = if replica.is_damaged() {
+        let event = if replica.is_corrupt() {
             RepairEvent::Repaired(replica.shard)
         } else {
             RepairEvent::IoErrorsCleared(replica.shard)
         };
         self.events.push(event);
-        replica.work.damage = None;
+        replica.work.impairment = None;
         replica.raft.set_corrupt(now, false, true);
         table.touch(slot);
     }
@@ -236,8 +237,8 @@ impl Repairs {
             self.advance(slot, peers, table, outbox);
         }
         let now = table.now();
-        self.with_damaged_members.retain(|&slot| {
-            let members = &mut table[slot].work.damaged_members;
+        self.with_corrupt_members.retain(|&slot| {
+            let members = &mut table[slot].work.corrupt_members;
             members.retain(|_, until| now < *until);
             !members.is_empty()
         });
@@ -249,39 +250,39 @@ impl Repairs {
         let successors = successors(slot, peers, table);
         let now = table.now();
         let (replica, config) = table.with_config(slot);
-        let Some(mut damage) = replica.work.damage.take() else { return };
+        let Some(mut impairment) = replica.work.impairment.take() else { return };
         let timeout = config.raft.election_timeout_max_ns;
-        damage.unable.retain(|_, until| now < *until);
-        damage.offered.retain(|_, until| now < *until);
+        impairment.unable.retain(|_, until| now < *until);
+        impairment.offered.retain(|_, until| now < *until);
         if replica.summary(now, &config.raft, None).knows_leader {
-            damage.leader_known_at = now;
+            impairment.leader_known_at = now;
         }
 
         // An impaired replica campaigns only if the shard needs it. One that already leads continues until it has
         // found a successor.
-        let is_leaderless = now - damage.leader_known_at >= timeout.saturating_mul(LEADERLESS_TIMEOUTS);
+        let is_leaderless = now - impairment.leader_known_at >= timeout.saturating_mul(LEADERLESS_TIMEOUTS);
         let is_needed = is_leaderless || replica.other_voters().next().is_none();
-        let needs_repair = damage.severity > Severity::IoErrors;
+        let needs_repair = impairment.severity > Severity::IoErrors;
         let may_lead =
-            damage.severity != Severity::Lost && (is_needed || replica.raft.role() != RoleKind::Follower);
-        let before = (replica.raft.deadline(), damage.awaits_snapshot);
+            impairment.severity != Severity::Lost && (is_needed || replica.raft.role() != RoleKind::Follower);
+        let before = (replica.raft.deadline(), impairment.awaits_snapshot);
         replica.raft.set_corrupt(now, needs_repair, may_lead);
-        damage.is_last_resort = if replica.is_leading() {
-            !damage.maybe_transfer_leadership(now, timeout, &successors, replica)
+        impairment.is_last_resort = if replica.is_leading() {
+            !impairment.maybe_transfer_leadership(now, timeout, &successors, replica)
         } else {
             is_leaderless
         };
 
         // Only corruption needs a snapshot, and only a healthy leader can send one. Reads would wait for entries
         // that are no longer applied, so they are sent elsewhere.
-        let source = if needs_repair && !is_leaderless { damage.source_of_repair(replica) } else { None };
-        damage.awaits_snapshot = source.is_some();
+        let source = if needs_repair && !is_leaderless { impairment.source_of_repair(replica) } else { None };
+        impairment.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
                 outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: replica.shard }));
             }
-            if now >= damage.next_request_at && replica.incoming.is_idle() {
-                damage.next_request_at = now.saturating_add(timeout);
+            if now >= impairment.next_request_at && replica.incoming.is_idle() {
+                impairment.next_request_at = now.saturating_add(timeout);
                 let shard = replica.shard.0;
                 let body = RepairBody::Request(replica.applied.index);
                 let message = RepairMessage { shard, from: replica.id.get(), to: leader.get(), body };
@@ -290,8 +291,8 @@ impl Repairs {
         }
 
         let has_changed =
-            replica.raft.has_ready() || before != (replica.raft.deadline(), damage.awaits_snapshot);
-        replica.work.damage = Some(damage);
+            replica.raft.has_ready() || before != (replica.raft.deadline(), impairment.awaits_snapshot);
+        replica.work.impairment = Some(impairment);
         if has_changed {
             table.touch(slot);
         }
@@ -313,17 +314,17 @@ impl Repairs {
         }
 
         // The sender is either corrupt or has declined, so it cannot help this replica.
-        if let Some(damage) = &mut replica.work.damage {
-            damage.unable.insert(from, unable_until(now, timeout));
+        if let Some(impairment) = &mut replica.work.impairment {
+            impairment.unable.insert(from, unable_until(now, timeout));
         }
 
         let RepairBody::Request(applied) = message.body else { return false };
         // No message announces the end of a repair, so the sender counts as corrupt until well after its next
         // request is due. That request comes much later if this one is declined.
-        let timeouts = if replica.is_damaged() { 2 * UNABLE_TIMEOUTS } else { REQUEST_VALID_TIMEOUTS };
-        replica.work.damaged_members.insert(from, now.saturating_add(timeout.saturating_mul(timeouts)));
-        self.with_damaged_members.insert(slot);
-        if replica.is_damaged() {
+        let timeouts = if replica.is_corrupt() { 2 * UNABLE_TIMEOUTS } else { REQUEST_VALID_TIMEOUTS };
+        replica.work.corrupt_members.insert(from, now.saturating_add(timeout.saturating_mul(timeouts)));
+        self.with_corrupt_members.insert(slot);
+        if replica.is_corrupt() {
             self.events.push(RepairEvent::Send(core, message.declined()));
             return false;
         }
@@ -349,7 +350,7 @@ impl Repairs {
     /// Forgets a replica that was destroyed.
     pub(crate) fn forget(&mut self, slot: usize) {
         self.slots.remove(&slot);
-        self.with_damaged_members.remove(&slot);
+        self.with_corrupt_members.remove(&slot);
     }
 
     /// Whether the replica is waiting for a repair, and its unapplied log has reached its share of memory.
@@ -363,7 +364,7 @@ fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
     now.saturating_add(election_timeout.saturating_mul(UNABLE_TIMEOUTS))
 }
 
-impl Damage {
+impl Impairment {
     /// Offers the leadership to the next voter that may be healthy. Returns false if none is left.
     fn maybe_transfer_leadership(
         &mut self,

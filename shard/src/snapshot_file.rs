@@ -383,9 +383,9 @@ mod tests {
     fn corrupt_or_truncated_snapshot_is_a_typed_error() {
         let (_, bytes) = sample();
         for at in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[at] ^= 0x10;
-            assert!(open_dump(&Bytes::from(damaged)).is_err(), "byte {at} flipped");
+            let mut corrupted = bytes.to_vec();
+            corrupted[at] ^= 0x10;
+            assert!(open_dump(&Bytes::from(corrupted)).is_err(), "byte {at} flipped");
             assert!(open_dump(&bytes.slice(..at)).is_err(), "cut at {at}");
         }
         let longer = Bytes::from([&bytes[..], &[0]].concat());

@@ -75,7 +75,7 @@ macro_rules! numbers {
             pub alive_at: AtomicU64,
             /// The replicas that were most recently found to be corrupt, each with the reason.
             #[doc(hidden)]
-            pub damage: Mutex<Vec<(ShardId, String)>>,
+            pub corruption_found: Mutex<Vec<(ShardId, String)>>,
             /// Keys that have remained locked in the shards that this core leads.
             #[doc(hidden)]
             pub locked_keys: Mutex<Vec<LockedKey>>,

@@ -12,7 +12,7 @@
 //! | `calls`, `reads`, `zeros` | carry out a [`floe_wal::disk::DiskCall`] |
 //! | `open_segments` | the cache of WAL files that are open for direct writes |
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files"))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "what is public here is so only for the other parts of floe")]
 

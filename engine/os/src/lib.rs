@@ -3,7 +3,7 @@
 //!
 //! This crate is internal to `floe`, and has no stable API.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files"))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]
 

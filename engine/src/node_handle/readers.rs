@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn failed_read_is_forwarded_to_the_core() {
-        let node = Node::new(1, || Err("damaged".into()));
+        let node = Node::new(1, || Err("corrupt".into()));
         let slot = node.get(HANG_TIMEOUT_NS).unwrap();
         node.readers.threads.finish();
         assert!(Arc::ptr_eq(&node.mailbox.take_post().unwrap().slot, &slot));

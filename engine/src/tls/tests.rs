@@ -143,8 +143,8 @@ fn corrupt_tls_file_causes_no_panic_and_errors_never_quote_the_key() {
         let whole = fs::read(file).unwrap();
         for at in (0..whole.len()).step_by(7) {
             let with = |byte: u8| [&whole[..at], &[byte], &whole[at + 1..]].concat();
-            for damaged in [whole[..at].to_vec(), with(b'A'), with(0xFF)] {
-                fs::write(file, damaged).unwrap();
+            for corrupted in [whole[..at].to_vec(), with(b'A'), with(0xFF)] {
+                fs::write(file, corrupted).unwrap();
                 let message = node(&files).err().map(String::from);
                 assert!(!message.as_ref().is_some_and(|message| message.contains(secret)), "{message:?}");
                 refused += usize::from(message.is_some());

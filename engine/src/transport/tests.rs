@@ -77,9 +77,9 @@ fn hellos_and_replies_round_trip_and_detect_bit_flips() {
     let bytes = hello.encode();
     assert_eq!(Hello::parse(&bytes), Ok(hello));
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes;
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(Hello::parse(&damaged).is_err(), "bit {bit}");
+        let mut corrupted = bytes;
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        assert!(Hello::parse(&corrupted).is_err(), "bit {bit}");
     }
     let text = "é".repeat(100);
     let refused = HelloReply::Refused { code: RefusalCode::Version, text: text.clone() };
@@ -90,9 +90,9 @@ fn hellos_and_replies_round_trip_and_detect_bit_flips() {
     for reply in [HelloReply::Accepted(hello), refused] {
         let bytes = reply.encode();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(HelloReply::parse(&damaged).is_err(), "bit {bit}");
+            let mut corrupted = bytes;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(HelloReply::parse(&corrupted).is_err(), "bit {bit}");
         }
     }
 }
@@ -305,9 +305,9 @@ fn hello_postscript_round_trips_and_detects_bit_flips() {
     assert_eq!(Hello::parse(&hello.encode()), Ok(plain));
     assert_eq!(plain.with_postscript(&hello.postscript()), Ok(hello));
     for bit in 0..hello.postscript().len() * 8 {
-        let mut damaged = hello.postscript();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(plain.with_postscript(&damaged).is_err(), "bit {bit}");
+        let mut corrupted = hello.postscript();
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        assert!(plain.with_postscript(&corrupted).is_err(), "bit {bit}");
     }
 }
 

@@ -34,7 +34,7 @@ pub struct Finding {
     pub shards: Vec<ShardId>,
     /// What is wrong.
     pub what: String,
-    /// Whether acknowledged data is lost. If not, the next start repairs the damage.
+    /// Whether acknowledged data is lost. If not, the next start repairs the fault.
     pub is_loss: bool,
 }
 

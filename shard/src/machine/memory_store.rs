@@ -5,7 +5,7 @@
 //! each command, so that a small row never pins the large buffer that its command arrived in.
 //!
 //! ```text
-//! body of a dump:
+//! body of a snapshot:
 //!  0  magic "FLOEMEM2"
 //!  8  rows u64
 //! 16  rows x { key_len u32, value_len u32, version u64, key, value }, keys ascending

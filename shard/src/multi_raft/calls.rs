@@ -149,7 +149,7 @@ impl MultiRaft {
 
     fn status_at(&self, slot: usize) -> ShardStatus {
         let stall = || self.leadership.apply_stalls.fault(slot, &self.table);
-        self.table[slot].status(self.table[slot].damage_report().or_else(stall))
+        self.table[slot].status(self.table[slot].impairment_report().or_else(stall))
     }
 
     /// A summary of each replica on this core, for the placement driver. It takes O(shards of this core).
@@ -392,7 +392,7 @@ impl MultiRaft {
     pub fn compact(&mut self, shard: ShardId, up_to: &mut Option<floe_raft::Index>) -> Compacting {
         let Some(slot) = self.table.running(shard) else { return Compacting::Done };
         let replica = &mut self.table[slot];
-        if replica.is_damaged() {
+        if replica.is_corrupt() {
             return Compacting::Failed("the replica is damaged; see `floe status`".into());
         }
         let up_to = *up_to.get_or_insert(replica.applied.index);

@@ -3,8 +3,8 @@
 
 use super::MultiRaft;
 use crate::check::{self, CHECK_VERSION};
-use crate::damage::Severity;
 use crate::ids::{CoreAddr, ShardId};
+use crate::impairment::Severity;
 use crate::machine::Pressure;
 use crate::repair::{RepairEvent, RepairMessage};
 use floe_raft::{EntryKind, Nanos, ReplicaId};
@@ -24,7 +24,7 @@ impl MultiRaft {
 
     /// Reports that the state of the local replica is wrong. The replica stops serving, and a snapshot from the
     /// leader replaces its state. A sole voter continues to serve, because nobody could replace it.
-    pub fn record_damage(&mut self, shard: ShardId, reason: String) {
+    pub fn record_corruption(&mut self, shard: ShardId, reason: String) {
         if let Some(slot) = self.table.running(shard) {
             let is_only_voter = self.table[slot].other_voters().next().is_none();
             let severity = if is_only_voter { Severity::Corrupt } else { Severity::Lost };
@@ -76,13 +76,13 @@ impl MultiRaft {
     }
 
     /// The number of corrupt replicas on this core.
-    pub fn damaged_replicas(&self) -> usize {
-        self.repairs.slots().filter(|&slot| self.table[slot].is_damaged()).count()
+    pub fn corrupt_replicas(&self) -> usize {
+        self.repairs.slots().filter(|&slot| self.table[slot].is_corrupt()).count()
     }
 
     /// The number of replicas on this core whose files fail with I/O errors.
     pub fn replicas_with_io_errors(&self) -> usize {
-        self.repairs.slots().len() - self.damaged_replicas()
+        self.repairs.slots().len() - self.corrupt_replicas()
     }
 
     /// Whether the local replica is corrupt or has I/O errors, and leaves reads to other replicas.
@@ -91,13 +91,13 @@ impl MultiRaft {
     }
 
     /// Whether the local replica is corrupt.
-    pub fn is_damaged(&self, shard: ShardId) -> bool {
-        self.table.get(shard).is_some_and(|replica| replica.is_damaged())
+    pub fn is_corrupt(&self, shard: ShardId) -> bool {
+        self.table.get(shard).is_some_and(|replica| replica.is_corrupt())
     }
 
     /// Whether the local replica is corrupt but knows of no healthier replica to defer to.
     pub fn is_last_resort(&self, shard: ShardId) -> bool {
-        self.table.get(shard).is_some_and(|replica| replica.is_damaged() && !replica.defers_to_others())
+        self.table.get(shard).is_some_and(|replica| replica.is_corrupt() && !replica.defers_to_others())
     }
 
     /// Makes a replica reject commands for as long as it holds memory that the other shards need.

@@ -227,7 +227,7 @@ impl MultiRaft {
         let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
         match self.table[slot].lifecycle {
             Lifecycle::Running if self.table[slot].is_lost() => {
-                return Err(Answer::Refused(self.table[slot].damage_refusal()));
+                return Err(Answer::Refused(self.table[slot].impairment_refusal()));
             }
             Lifecycle::Running => {}
             Lifecycle::Leaving => return Err(no_such_shard()),

@@ -307,7 +307,7 @@ impl MultiRaft {
     /// The bookkeeping after a replica's step: backpressure, snapshots, merges, budgets and the next wake-up.
     pub(super) fn end_step(&mut self, slot: usize) {
         self.record_role(slot);
-        if self.admission.is_memory_short || self.table[slot].is_damaged() {
+        if self.admission.is_memory_short || self.table[slot].is_corrupt() {
             self.update_throttle(slot);
         }
 

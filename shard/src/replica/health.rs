@@ -1,9 +1,9 @@
-//! What follows from a replica's `Damage`, or from that of its members, for the requests that it accepts. `repair.rs`
+//! What follows from a replica's `Impairment`, or from that of its members, for the requests that it accepts. `repair.rs`
 //! describes the repair.
 
 use super::state::Replica;
 use super::work::Fetching;
-use crate::damage::Severity;
+use crate::impairment::Severity;
 use crate::request::Refusal;
 use floe_raft::{Body, Change, EntryKind, Membership, ReplicaId};
 use std::collections::BTreeSet;
@@ -11,28 +11,28 @@ use std::collections::BTreeSet;
 impl Replica {
     /// Whether its state is corrupt or lost. I/O errors do not count.
     #[inline]
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.severity > Severity::IoErrors)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.work.impairment.as_ref().is_some_and(|impairment| impairment.severity > Severity::IoErrors)
     }
 
     #[inline]
     pub(crate) fn is_lost(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| damage.severity == Severity::Lost)
+        self.work.impairment.as_ref().is_some_and(|impairment| impairment.severity == Severity::Lost)
     }
 
     /// Whether it is corrupt or has I/O errors, and leaves reads to other replicas.
     #[inline]
     pub(crate) fn defers_to_others(&self) -> bool {
-        self.work.damage.as_ref().is_some_and(|damage| !damage.is_last_resort)
+        self.work.impairment.as_ref().is_some_and(|impairment| !impairment.is_last_resort)
     }
 
     /// Whether it has stopped applying until a snapshot replaces its state.
     #[inline]
     pub(crate) fn awaits_repair(&self) -> bool {
         self.work
-            .damage
+            .impairment
             .as_ref()
-            .is_some_and(|damage| damage.severity == Severity::Lost || damage.awaits_snapshot)
+            .is_some_and(|impairment| impairment.severity == Severity::Lost || impairment.awaits_snapshot)
     }
 
     /// Whether it has stopped applying because the rows that the next entry needs could not be read.
@@ -61,17 +61,17 @@ impl Replica {
             };
         }
 
-        let is_damaged = |id: &ReplicaId| {
-            if *id == self.id { self.is_damaged() } else { self.work.damaged_members.contains_key(id) }
+        let is_corrupt = |id: &ReplicaId| {
+            if *id == self.id { self.is_corrupt() } else { self.work.corrupt_members.contains_key(id) }
         };
         let removed = Vec::from_iter(before.iter().copied().filter(|id| !after.contains(id)));
-        if removed.is_empty() || after.is_empty() || !after.iter().all(is_damaged) {
+        if removed.is_empty() || after.is_empty() || !after.iter().all(is_corrupt) {
             return Ok(());
         }
 
         // A corrupt leader keeps serving what it can, so it may remove voters that are no better off. A corrupt
         // follower may never be able to lead, and not even `force` can change that.
-        if after.contains(&self.id) && (force || removed.iter().all(is_damaged)) {
+        if after.contains(&self.id) && (force || removed.iter().all(is_corrupt)) {
             return Ok(());
         }
 
@@ -84,30 +84,30 @@ impl Replica {
     }
 
     /// Describes the replica's impairment for operators.
-    pub(crate) fn damage_report(&self) -> Option<String> {
-        let damage = self.work.damage.as_ref()?;
-        if damage.severity == Severity::IoErrors {
-            let reason = &damage.reason;
+    pub(crate) fn impairment_report(&self) -> Option<String> {
+        let impairment = self.work.impairment.as_ref()?;
+        if impairment.severity == Severity::IoErrors {
+            let reason = &impairment.reason;
             return Some(format!(
                 "its files fail with I/O errors: {reason}; it recovers once the cause is fixed"
             ));
         }
-        let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
-        let outlook = if damage.is_last_resort || is_declined {
+        let is_declined = self.raft.leader().is_some_and(|leader| impairment.unable.contains_key(&leader));
+        let outlook = if impairment.is_last_resort || is_declined {
             "no healthy replica can replace it now: bring one back, restore the file and restart the node, \
                  restore a backup, or see `floe salvage`"
         } else {
             "a healthy replica's snapshot will replace it"
         };
-        Some(format!("the replica is damaged: {}; {outlook}", damage.reason))
+        Some(format!("the replica is damaged: {}; {outlook}", impairment.reason))
     }
 
     /// The refusal for a request that the replica cannot serve because it is impaired.
-    pub(crate) fn damage_refusal(&self) -> Refusal {
+    pub(crate) fn impairment_refusal(&self) -> Refusal {
         if self.defers_to_others() {
             return Refusal::AskAnother { shard: self.shard };
         }
-        Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() }
+        Refusal::Unavailable { reason: self.impairment_report().unwrap_or_default() }
     }
 
     pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {

@@ -62,7 +62,7 @@ impl Replica {
         let applied = self.applied.index;
         let lease = self.raft.lease();
         let fresh_at = self.raft.fresh_at();
-        let is_readable = self.has_state() && !self.is_damaged() && self.serves(range_epoch);
+        let is_readable = self.has_state() && !self.is_corrupt() && self.serves(range_epoch);
         is_readable.then_some(Readable { lease, fresh_at, range_epoch, applied })
     }
 

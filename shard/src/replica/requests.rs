@@ -48,8 +48,8 @@ impl Replica {
             return Err(self.descriptor.wrong_epoch());
         }
         let is_step = CommandHead::version_of(command) >= STEP_VERSION;
-        if self.is_damaged() && (is_step || !self.machine.internals().can_apply_despite_corruption(payload)) {
-            return Err(self.damage_refusal());
+        if self.is_corrupt() && (is_step || !self.machine.internals().can_apply_despite_corruption(payload)) {
+            return Err(self.impairment_refusal());
         }
         if is_step {
             // A step was built or checked by a node, and every replica validates it when it applies it.
@@ -245,7 +245,7 @@ impl Replica {
     /// changed.
     pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
         if self.defers_to_others() || self.is_lost() {
-            return Err(self.damage_refusal());
+            return Err(self.impairment_refusal());
         }
         let mut serves = self.serves(read.range_epoch);
         if_planted!(Bug::FrozenShardRead if !serves => serves = read.range_epoch == self.descriptor.epoch.range);

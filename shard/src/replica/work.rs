@@ -8,7 +8,7 @@ use super::reads::Reads;
 use super::requests::HeldCommand;
 use super::state::OnDurable;
 use crate::changes::ParkedPolls;
-use crate::damage::Damage;
+use crate::impairment::Impairment;
 use crate::merge::Merge;
 use crate::output::{LogWrite, ShardState};
 use crate::request::RequestId;
@@ -41,9 +41,9 @@ pub(crate) struct PendingWork {
     /// Why the replica is [`super::Lifecycle::Broken`], if it is.
     pub(crate) broken_reason: String,
     /// What is wrong with the replica's state, until a snapshot replaces it.
-    pub(crate) damage: Option<Box<Damage>>,
+    pub(crate) impairment: Option<Box<Impairment>>,
     /// The members that have asked for a repair, and until when they count as corrupt.
-    pub(crate) damaged_members: BTreeMap<ReplicaId, Nanos>,
+    pub(crate) corrupt_members: BTreeMap<ReplicaId, Nanos>,
     /// The request that asked for a leadership transfer, and the transfer's target.
     pub(super) leadership_transfer: Option<(RequestId, ReplicaId)>,
     /// A membership change that cannot be proposed yet, for example because some voters have not responded.
@@ -98,8 +98,8 @@ impl Part for PendingWork {
             prereading: None,
             fetching: None,
             broken_reason: String::new(),
-            damage: None,
-            damaged_members: BTreeMap::new(),
+            impairment: None,
+            corrupt_members: BTreeMap::new(),
             leadership_transfer: None,
             requested_change: None,
             current_move: None,
@@ -126,8 +126,8 @@ impl Part for PendingWork {
             prereading,
             fetching,
             broken_reason,
-            damage,
-            damaged_members,
+            impairment,
+            corrupt_members,
             leadership_transfer,
             requested_change,
             current_move: moving,
@@ -149,8 +149,8 @@ impl Part for PendingWork {
             && prereading.is_none()
             && fetching.is_none()
             && broken_reason.is_empty()
-            && damage.is_none()
-            && damaged_members.is_empty()
+            && impairment.is_none()
+            && corrupt_members.is_empty()
             && leadership_transfer.is_none()
             && requested_change.is_none()
             && moving.is_none()

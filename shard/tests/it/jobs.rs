@@ -35,7 +35,7 @@ impl StateMachine for OnDiskStore {
     fn fetch(&mut self) -> Job {
         let fails = self.wanted == 5 && !std::mem::replace(&mut self.has_failed, true);
         self.fetched = (!fails).then_some(self.wanted);
-        Box::new(move || if fails { Err("table 9 is damaged".into()) } else { Ok(JobDone::Done) })
+        Box::new(move || if fails { Err("table 9 is corrupt".into()) } else { Ok(JobDone::Done) })
     }
     fn read(&self, _: &Query, _: &KeyRange) -> QueryResult {
         panic!("reads must go through `read_job`")
@@ -189,7 +189,7 @@ fn failed_fetch_is_reported_as_fault_and_retried() {
     }
     assert_eq!(node.answered(), [3, 4]);
     let status = node.multi.status(node.shards[0]).unwrap();
-    assert_eq!(status.fault.as_deref(), Some("table 9 is damaged"));
+    assert_eq!(status.fault.as_deref(), Some("table 9 is corrupt"));
     assert_eq!(node.multi.status(node.shards[1]).unwrap().fault, None);
     assert_eq!((node.multi.standing_still(), node.jobs.len()), (1, 0));
     node.now += 1_000 * MS;

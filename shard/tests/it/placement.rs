@@ -64,8 +64,8 @@ fn failed_split_key_search_is_reported() {
     let mut out = Output::default();
     multi.look_for_splits(cluster.now, SplitLimits { bytes: 8, requests: 0, window_ns: 1000 * MS }, |_| true);
     multi.collect(cluster.now, &mut out);
-    multi.job_done(out.jobs[0].0, Err("table 9 is damaged".into()));
-    assert_eq!(Vec::from_iter(multi.take_split_failures()), [(S1, "table 9 is damaged".into())]);
+    multi.job_done(out.jobs[0].0, Err("table 9 is corrupt".into()));
+    assert_eq!(Vec::from_iter(multi.take_split_failures()), [(S1, "table 9 is corrupt".into())]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn corrupt_leader_serves_no_reads_and_is_repaired() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let leader = cluster.await_leader(S1);
         fill(&mut cluster, leader, 5);
-        cluster.nodes[leader].multi.record_damage(S1, "its rows differ".into());
+        cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
         assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
         let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
         assert_eq!(answer, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
@@ -49,18 +49,21 @@ fn corrupt_leader_serves_no_reads_and_is_repaired() {
 fn corrupt_follower_counts_toward_quorum_and_keeps_term_vote_and_log() {
     let mut cluster = Cluster::supporting(3, 1);
     let leader = cluster.await_leader(S1);
-    let [damaged, other] = others(leader);
-    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+    let [corrupted, other] = others(leader);
+    cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
     cluster.held.insert((leader, other));
     fill(&mut cluster, leader, 5);
     cluster.held.clear();
     cluster.run(1000);
     let kept = |cluster: &Cluster| {
-        cluster.nodes[damaged].multi.raft(S1).map(|raft| (raft.id(), raft.durable_ballot(), raft.last_mark()))
+        cluster.nodes[corrupted]
+            .multi
+            .raft(S1)
+            .map(|raft| (raft.id(), raft.durable_ballot(), raft.last_mark()))
     };
     let before = kept(&cluster);
-    assert_repaired(&mut cluster, damaged);
-    cluster.restart(damaged, false);
+    assert_repaired(&mut cluster, corrupted);
+    cluster.restart(corrupted, false);
     assert_eq!(kept(&cluster), before);
 }
 
@@ -68,11 +71,11 @@ fn corrupt_follower_counts_toward_quorum_and_keeps_term_vote_and_log() {
 fn replica_awaiting_repair_holds_bounded_log() {
     let mut cluster = Cluster::new(ShardConfig { core_log_bytes_max: 8 << 20, ..ShardConfig::default() }, 1);
     let leader = cluster.await_leader(S1);
-    let [damaged, _] = others(leader);
-    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+    let [corrupted, _] = others(leader);
+    cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
     fill(&mut cluster, leader, 1500);
-    assert!(cluster.nodes[damaged].multi.log_bytes() < 1100 << 10);
-    assert_repaired(&mut cluster, damaged);
+    assert!(cluster.nodes[corrupted].multi.log_bytes() < 1100 << 10);
+    assert_repaired(&mut cluster, corrupted);
 }
 
 #[test]
@@ -121,9 +124,9 @@ fn follower_is_reported_only_if_it_lost_acknowledged_entries() {
 fn last_healthy_voters_are_removed_only_after_repair() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let leader = cluster.await_leader(S1);
-        let [damaged, other] = others(leader);
+        let [corrupted, other] = others(leader);
         cluster.put(leader, S1, b"key", b"value");
-        cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+        cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
         let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
         cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
         // `Cluster::run` delivers no repair messages, so the leader does not learn of the corruption yet.
@@ -131,7 +134,7 @@ fn last_healthy_voters_are_removed_only_after_repair() {
         assert!(has_replica(&cluster, leader) && has_replica(&cluster, other));
         run(&mut cluster, 5000);
         assert!(!has_replica(&cluster, leader) && !has_replica(&cluster, other));
-        assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"value"[..]));
+        assert_eq!(value_of(&cluster.get(corrupted, S1, b"key")), Some(&b"value"[..]));
     }
 }
 
@@ -139,11 +142,11 @@ fn last_healthy_voters_are_removed_only_after_repair() {
 fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
     let mut cluster = Cluster::supporting(3, 1);
     let leader = cluster.await_leader(S1);
-    let [damaged, other] = others(leader);
+    let [corrupted, other] = others(leader);
     cluster.put(leader, S1, b"key", b"value");
-    cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+    cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
     // The leader gets the request for a repair, but the snapshot doesn't get through.
-    cluster.held.insert((leader, damaged));
+    cluster.held.insert((leader, corrupted));
     run(&mut cluster, 10);
     let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
     let change = Request::ChangeMembers { shard: S1, changes, force: true };
@@ -158,7 +161,7 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
     cluster.submit(leader, change);
     run(&mut cluster, 3000);
     assert!(!has_replica(&cluster, other));
-    assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"later"[..]));
+    assert_eq!(value_of(&cluster.get(corrupted, S1, b"key")), Some(&b"later"[..]));
 }
 
 /// Combined seed 1798858843806 found this. The replica stayed forever, and kept other shards with its keys off its
@@ -166,21 +169,24 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
 #[test]
 fn corrupt_former_leader_is_destroyed_despite_unapplied_proposals() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
-        let damaged = cluster.await_leader(S1);
-        fill(&mut cluster, damaged, 5);
-        let pending = cluster.submit(damaged, write(S1, b"key", b"value"));
+        let corrupted = cluster.await_leader(S1);
+        fill(&mut cluster, corrupted, 5);
+        let pending = cluster.submit(corrupted, write(S1, b"key", b"value"));
         // The followers get the entry, so the next leader commits it.
         cluster.turn();
-        cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+        cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
         // `Cluster::run` delivers no repair messages, so the removal comes before the repair.
         cluster.run(2000);
-        assert!(!cluster.nodes[damaged].answers.contains_key(&pending));
+        assert!(!cluster.nodes[corrupted].answers.contains_key(&pending));
 
         let leader = cluster.await_leader(S1);
-        let changes = vec![seat(damaged, Seat::Vacant)];
+        let changes = vec![seat(corrupted, Seat::Vacant)];
         cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
-        cluster.run_until("it has left", |cluster| !has_replica(cluster, damaged));
-        assert_eq!(cluster.nodes[damaged].answers[&pending], Answer::Unknown(UnknownReason::LeadershipLost));
+        cluster.run_until("it has left", |cluster| !has_replica(cluster, corrupted));
+        assert_eq!(
+            cluster.nodes[corrupted].answers[&pending],
+            Answer::Unknown(UnknownReason::LeadershipLost)
+        );
         assert_eq!(value_of(&cluster.get(leader, S1, b"key")), Some(&b"value"[..]));
     }
 }

@@ -87,7 +87,7 @@ fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violati
         let shards = BTreeSet::from_iter(cluster.world.multi_rafts().flat_map(|(_, multi)| multi.shards()));
         for shard in shards {
             if cluster.world.leader(shard).is_none()
-                || cluster.world.multi_rafts().any(|(_, multi)| multi.is_damaged(shard))
+                || cluster.world.multi_rafts().any(|(_, multi)| multi.is_corrupt(shard))
             {
                 violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.world.describe(shard));
             }

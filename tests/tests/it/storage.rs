@@ -2,7 +2,7 @@
 
 mod checks;
 mod corrupt_metadata;
-pub mod damage;
+pub mod corruption;
 mod data_directory;
 pub mod disk_space;
 pub mod full_disk;

@@ -21,7 +21,7 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
     let node = world.random.index(world.nodes.len());
     let has_voters =
         |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
-    let corrupt = world.multi_rafts().filter(|(_, multi)| multi.is_damaged(shard)).count();
+    let corrupt = world.multi_rafts().filter(|(_, multi)| multi.is_corrupt(shard)).count();
     // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
     let is_allowed =
         !world.has_older_nodes() && world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
@@ -33,7 +33,7 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
         world.trace.record(now, &[25, node as u64, shard.0], || {
             format!("{shard} of node {} is marked as corrupt", node + 1)
         });
-        world.for_each_multi_raft(node, |multi| multi.record_damage(shard, REASON.into()));
+        world.for_each_multi_raft(node, |multi| multi.record_corruption(shard, REASON.into()));
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaC
     for shard in Vec::from_iter(world.shard_ids()) {
         let replicas =
             world.multi_rafts().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
-        let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_damaged(shard)));
+        let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_corrupt(shard)));
         if let [(id, _, raft), _, ..] = lost[..]
             && 2 * lost.len() >= raft.membership().voters.len()
             && world.leader(shard).is_none()
@@ -80,7 +80,7 @@ fn may_lack_a_node(world: &World) -> bool {
 /// the mark.
 pub(super) fn has_unrepairable_replica(world: &World, node: usize) -> bool {
     let mut own = world.multi_rafts().filter(|(host, _)| host.id == world.nodes[node].id);
-    own.any(|(_, multi)| multi.damaged_replicas() > 0)
+    own.any(|(_, multi)| multi.corrupt_replicas() > 0)
         && (may_lack_a_node(world) || saw_disk_errors(world, node))
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn check_corruption_is_explained(
     multi: &MultiRaft,
     shard: ShardId,
 ) -> Result<(), Violation> {
-    let fault = multi.is_damaged(shard).then(|| multi.status(shard)?.fault).flatten();
+    let fault = multi.is_corrupt(shard).then(|| multi.status(shard)?.fault).flatten();
     let Some(fault) = fault.filter(|fault| !fault.contains(REASON)) else { return Ok(()) };
     if world.nodes[node].disk.explains(&fault) {
         return Ok(());

@@ -362,7 +362,7 @@ fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
 fn has_failed_before_writing(multi: &MultiRaft, shard: ShardId, raft: &Raft, applied: Mark) -> bool {
     raft.last_mark() == applied
         && raft.hard_state().vote.is_none()
-        && !multi.is_damaged(shard)
+        && !multi.is_corrupt(shard)
         && multi.status(shard).is_some_and(|status| status.fault.is_some())
 }
 

@@ -217,7 +217,7 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
     stdout_of_line(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
-    assert!(client.put_blocking("\x01", "anew").unwrap() > version);
+    assert!(client.put_blocking("\x01", "again").unwrap() > version);
     await_cluster(&client, |status| {
         status.is_settled && status.shards == 8 && client.explain(ShardId(1)).wait().is_err()
     });

@@ -52,7 +52,7 @@ fn multi_condition_writes_complete_while_their_rows_are_flushed() {
 /// Corrupts the first block of the largest SSTable. The small ones are avoided because a new cluster's first flushes
 /// may use the older format. That stores the tree's head in a small SSTable, which is read at startup.
 fn corrupt_first_rows(data: &Path) {
-    let table = crate::storage::damage::tables(data)
+    let table = crate::storage::corruption::tables(data)
         .into_iter()
         .max_by_key(|table| table.metadata().unwrap().len())
         .unwrap();

@@ -238,7 +238,7 @@ fn machine_with_files_reads_from_disk_and_old_flushes_are_deleted() {
     drop(engine);
 
     let history = entries(&shard_dir).into_iter().find(|history| history.join("CURRENT").exists()).unwrap();
-    std::fs::write(history.join("CURRENT"), "damaged").unwrap();
+    std::fs::write(history.join("CURRENT"), "corrupt").unwrap();
     let error = open().map(drop).unwrap_err().to_string();
     assert!(error.contains(&format!("{}: CURRENT", history.display())), "{error}");
 }

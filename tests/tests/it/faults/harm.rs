@@ -14,7 +14,7 @@ mod files;
 
 use self::files::Corruption;
 use crate::fixture::{GUARD, floe, retry_until, temp_dir};
-use crate::storage::damage::{IoErrors, metric};
+use crate::storage::corruption::{IoErrors, metric};
 use crate::storage::full_disk::Mount;
 use floe::testing::Cluster;
 use floe::{Admin, CheckOptions, FindingKind, NodeId};

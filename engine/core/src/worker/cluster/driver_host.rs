@@ -314,17 +314,17 @@ mod tests {
 
     impl View for Unreadable {
         fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
-            Err("a table is damaged".into())
+            Err("an SSTable is corrupt".into())
         }
 
         fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
-            Err("a table is damaged".into())
+            Err("an SSTable is corrupt".into())
         }
     }
 
     #[test]
     fn unreadable_directory_is_an_error_instead_of_empty() {
         let state = StateView { view: Arc::new(Unreadable), range: KeyRange::all() };
-        assert_eq!(read_directory(&state), Err(MetaShardError::Read("a table is damaged".into())));
+        assert_eq!(read_directory(&state), Err(MetaShardError::Read("an SSTable is corrupt".into())));
     }
 }

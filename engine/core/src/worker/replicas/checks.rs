@@ -21,7 +21,7 @@ pub(crate) fn tick_checks(cx: &mut Context) {
                 cx.multi.maybe_propose_check(cx.now, shard, check)
             }
             CoreOrder::Propose(_) => {}
-            CoreOrder::Replace(why) => cx.multi.record_damage(shard, why),
+            CoreOrder::Replace(why) => cx.multi.record_corruption(shard, why),
         }
     }
 

@@ -19,7 +19,7 @@ pub(crate) fn tick_repairs(cx: &mut Context) {
         match event {
             RepairEvent::Found(shard, reason) => {
                 throttled!(ERROR, "replica is corrupt", node, shard = shard.0, reason);
-                let mut findings = metrics.damage.lock();
+                let mut findings = metrics.corruption_found.lock();
                 findings.retain(|(other, _)| *other != shard);
                 findings.insert(0, (shard, reason));
                 findings.truncate(FINDINGS_MAX);
@@ -49,7 +49,7 @@ pub(crate) fn tick_repairs(cx: &mut Context) {
             RepairEvent::Send(peer, message) => cx.multi.receive_repair(cx.now, peer, message.declined()),
         }
     }
-    set(&metrics.replicas_damaged, cx.multi.damaged_replicas() as u64);
+    set(&metrics.replicas_damaged, cx.multi.corrupt_replicas() as u64);
     set(&metrics.replicas_with_io_errors, cx.multi.replicas_with_io_errors() as u64);
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
     let Some(view) = op.view() else {
         return defers.then_some(Reply::Refused(Refusal::AskAnother { shard }));
     };
-    let has_io_errors = defers && !cx.multi.is_damaged(shard);
+    let has_io_errors = defers && !cx.multi.is_corrupt(shard);
     let is_view_corrupt = views.get(cx.now, view)?.view.is_corrupt();
     if !is_view_corrupt && !has_io_errors {
         return None;

@@ -65,7 +65,7 @@ pub(crate) fn open(
     for shard in found.shards {
         restore(now, config, shard, &mut multi)?;
     }
-    set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
+    set(&config.metrics.replicas_damaged, multi.corrupt_replicas() as u64);
     let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
     bootstrap::create_initial_replicas(now, config, record, &mut multi, is_known);
 
@@ -205,7 +205,7 @@ fn restore(
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
-    let FoundShard { mut state, dump: snapshot, is_snapshot_in_wal, moved } = found;
+    let FoundShard { mut state, snapshot, is_snapshot_in_wal, moved } = found;
     let shard = state.shard;
     let wal_snapshot = if is_snapshot_in_wal { snapshot.clone().and_then(Result::ok) } else { None };
     let path = if is_snapshot_in_wal {

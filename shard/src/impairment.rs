@@ -1,4 +1,4 @@
-//! [`Damage`] records what is wrong with a replica's state. `repair.rs` describes how it is found and repaired.
+//! [`Impairment`] records what is wrong with a replica's state. `repair.rs` describes how it is found and repaired.
 
 use floe_raft::{Nanos, ReplicaId};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub(crate) enum Severity {
 
 /// What is wrong with a replica, and the progress of its repair.
 #[derive(Default)]
-pub(crate) struct Damage {
+pub(crate) struct Impairment {
     pub(crate) reason: String,
     pub(crate) severity: Severity,
     pub(crate) found_at: Nanos,
