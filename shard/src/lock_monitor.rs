@@ -225,7 +225,7 @@ impl MonitoredReplica {
             id,
             kind: RecoveryKind::Record,
             key: &record.key,
-            spans: &record.others,
+            spans: &record.spans_to_resolve,
             wait_ns: record_wait_ns,
         });
 

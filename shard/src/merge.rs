@@ -42,11 +42,13 @@ use floe_raft::{Index, Nanos, if_planted};
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// The longest time for which a freeze blocks writers. It is also the interval between two `Absorb` requests.
-const TIMEOUT_NS: Nanos = 1_000_000_000;
+/// The longest time for which a freeze blocks writers.
+const WRITERS_BLOCKED_NS_MAX: Nanos = 1_000_000_000;
+/// The interval between two `Absorb` requests.
+const RESEND_INTERVAL_NS: Nanos = 1_000_000_000;
 /// How long an attempt waits for existing locks while writers continue. It is also the pause after an attempt that
 /// blocked writers without success.
-const BACKOFF_NS: Nanos = 4 * TIMEOUT_NS;
+const BACKOFF_NS: Nanos = 4 * WRITERS_BLOCKED_NS_MAX;
 pub(crate) const RETRY_LATER: Refusal = Refusal::Merging;
 
 /// The progress of the right shard's leader in a merge into its left neighbour.
@@ -69,7 +71,7 @@ enum MergeState {
     /// No new attempt begins before this time.
     BackingOff(Nanos),
     /// A job is serializing the frozen state. Nothing is sent until it is done.
-    Sending(SerializedState),
+    Serializing(SerializedState),
     /// The frozen state will be serialized again at this time, and then sent.
     SendDue(Nanos),
 }
@@ -160,9 +162,9 @@ impl Merge {
             // The limit is above `MERGE_BYTES_MAX`, because this replica's snapshot may be slightly longer than the one
             // that was measured.
             MergeState::BackingOff(_) | MergeState::SendDue(_) => {
-                *state = MergeState::Sending(start_job(BATCH_BYTES_MAX, cx))
+                *state = MergeState::Serializing(start_job(BATCH_BYTES_MAX, cx))
             }
-            MergeState::Sending(job) => {
+            MergeState::Serializing(job) => {
                 let Some(serialized) = job.get() else { return freeze };
                 // After an error, the next attempt follows at the usual interval.
                 if let Ok(snapshot) = serialized {
@@ -170,7 +172,7 @@ impl Merge {
                     cx.outbox.events.push(Event::Frozen(frozen.into()));
                 }
                 if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
-                *state = MergeState::SendDue(now + TIMEOUT_NS);
+                *state = MergeState::SendDue(now + RESEND_INTERVAL_NS);
             }
         }
         freeze
@@ -194,7 +196,7 @@ impl Measurement {
             }
             // The state fits, but it has changed or is still changing. Block writers, so that the next measurement
             // is final.
-            self.blocks_writers_until.get_or_insert(cx.now + TIMEOUT_NS);
+            self.blocks_writers_until.get_or_insert(cx.now + WRITERS_BLOCKED_NS_MAX);
         }
 
         if self.job.is_none() && (is_stable || self.blocks_writers_until.is_none()) {
@@ -224,7 +226,7 @@ pub(crate) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], 
     if !is_right_neighbour {
         return false;
     }
-    let mut was_absorbed_before = range_epoch <= system.ownership.end_epoch;
+    let mut was_absorbed_before = range_epoch <= system.ownership.absorb_fence_epoch;
     if_planted!(Bug::AbsorbedTwice if was_absorbed_before => was_absorbed_before = false);
     !was_absorbed_before && !system.locks.writes_from(start)
 }

@@ -49,13 +49,14 @@ pub struct Ownership {
     /// Guards the shard's end key against a late `Absorb`. The shard absorbs only a neighbour that froze at a higher
     /// range epoch than this. A neighbour with a lower or equal epoch was absorbed before, and a later split has
     /// recreated the same boundary. It is 0 if no merge or recovery has touched the shard's keys.
-    pub end_epoch: u64,
+    pub absorb_fence_epoch: u64,
     /// Whether the shard serves.
     pub service: Service,
 }
 
 impl Ownership {
-    pub(crate) const FIRST: Self = Self { version_offset: 0, end_epoch: 0, service: Service::Serving };
+    pub(crate) const FIRST: Self =
+        Self { version_offset: 0, absorb_fence_epoch: 0, service: Service::Serving };
 
     /// Ensures that the entries after `index` get versions above `version`.
     pub fn raise_versions(&mut self, index: Index, version: u64) {

@@ -4,11 +4,11 @@
 //!    (`scan.rs`).
 //! 2. It reads all frames in order and replays their records (`replay.rs`). For every boot but the newest, the next
 //!    boot has recorded the exact end, so any shortfall is corruption.
-//! 3. At the newest boot's first bad frame `s`, it looks ahead for valid frame headers with higher sequence
+//! 3. Where the newest boot's scan stops, at frame `s`, it looks ahead for valid frame headers with higher sequence
 //!    numbers. A header proves that `s` had been durable if it records a durable sequence of at least `s`, or if it
 //!    is K or more frames after `s`, where K is the limit on frames in flight that it records. In that case the log is
 //!    corrupt. Otherwise the log ends before `s`: either `s` was never written, or it is a torn write, and the frames
-//!    after it were in flight and never acknowledged. Every log ends at such a "bad" frame, even after a clean stop.
+//!    after it were in flight and never acknowledged. Every log ends like this, even after a clean shutdown.
 //! 4. It rewrites the *unproven* frames, which are part of the log although no later header proves them durable. They
 //!    may have been read from the device's volatile cache, so they are written again in place, byte for byte, before
 //!    anything relies on them. Missing header copies are rewritten too.
@@ -48,30 +48,29 @@ enum RecoveryPhase {
     Done,
 }
 
-/// The search for a frame which proves that the bad frame had been acknowledged.
+/// The search for a frame which proves that the frame at which the scan stopped had been acknowledged.
 struct LookAhead {
-    /// The bad frame.
-    bad: BadFrame,
+    stop: ScanStop,
     /// The files left to search: indexes into `Recovery::scanned`, each with the offset to start at.
     remaining: VecDeque<(usize, u64)>,
 }
 
-/// A position that does not hold the expected frame. That alone is no fault, because the frames of every segment and
-/// of every log end at such a position.
+/// A position at which the scan stops, because it does not hold the expected frame. That alone is no fault, because
+/// the frames of every segment and of every log end at such a position.
 #[derive(Clone)]
-struct BadFrame {
+struct ScanStop {
     file_index: usize,
     offset: u64,
     seq: FrameSeq,
     reason: &'static str,
     shards: Vec<ShardId>,
-    /// The frame's length if it has the expected header and fits into the file, but its records are damaged. Otherwise
+    /// The frame's length if it has the expected header and fits into the file, but its records are corrupt. Otherwise
     /// it is 0.
-    damaged_bytes: u64,
+    corrupt_bytes: u64,
 }
 
-impl BadFrame {
-    /// Takes the place of the first bad frame in a stream that has no log. Its sequence is below that of every real
+impl ScanStop {
+    /// Stands in for the end of the scan in a stream that has no log. Its sequence is below that of every real
     /// frame, so any frame that the search finds proves that a log has been lost.
     const BEFORE_ANY_FRAME: Self = Self {
         file_index: 0,
@@ -79,12 +78,12 @@ impl BadFrame {
         seq: 0,
         reason: "no segment has a valid header",
         shards: Vec::new(),
-        damaged_bytes: 0,
+        corrupt_bytes: 0,
     };
 
-    /// Whether the expected frame is at this position, but with damaged records.
-    fn has_damaged_records(&self) -> bool {
-        self.damaged_bytes > 0
+    /// Whether the expected frame is at this position, but with corrupt records.
+    fn has_corrupt_records(&self) -> bool {
+        self.corrupt_bytes > 0
     }
 }
 
@@ -108,7 +107,7 @@ enum FrameProbe {
     NeedsRead(FileRange),
     Valid(FrameHeader, Vec<Item>),
     /// The segment's frames end here, either normally or because the next one is torn or corrupt.
-    NoValidFrame(BadFrame),
+    NoValidFrame(ScanStop),
 }
 
 /// A byte range of a segment file.
@@ -138,8 +137,8 @@ pub struct Recovery {
     runs: Vec<BootRun>,
     cursor: ScanCursor,
     buffer: Option<ReadBuffer>,
-    /// The bad frame at the cursor, remembered while the start of the next segment is being read.
-    bad_at_cursor: Option<BadFrame>,
+    /// Why the scan stopped at the cursor, remembered while the start of the next segment is being read.
+    stop_at_cursor: Option<ScanStop>,
     pending_read: Option<FileRange>,
     replay: Replay,
     /// The replayed frames of the newest run above `durable_known`. Torn frames are never among them.
@@ -168,7 +167,7 @@ impl Recovery {
             runs: Vec::new(),
             cursor: ScanCursor { run: 0, index_in_run: 0, offset: FRAMES_AT, seq: None, link: None },
             buffer: None,
-            bad_at_cursor: None,
+            stop_at_cursor: None,
             pending_read: None,
             replay: Replay::default(),
             unproven_frames: VecDeque::new(),
@@ -319,7 +318,7 @@ impl Recovery {
     }
 
     fn enter_run(&mut self, run: usize) {
-        self.bad_at_cursor = None;
+        self.stop_at_cursor = None;
         self.cursor = ScanCursor { run, index_in_run: 0, offset: FRAMES_AT, seq: None, link: None };
         if let Some(run) = self.runs.get(run) {
             let header =
@@ -399,24 +398,25 @@ impl Recovery {
         let file = &self.scanned[file_index].file;
         let first_seq = self.scanned[file_index].header.as_ref().map_or(0, |header| header.first_seq);
         let seq = self.cursor.seq.unwrap_or(first_seq);
-        let bad = |reason| BadFrame { file_index, offset, seq, reason, shards: Vec::new(), damaged_bytes: 0 };
+        let stop_with =
+            |reason| ScanStop { file_index, offset, seq, reason, shards: Vec::new(), corrupt_bytes: 0 };
         if offset + BLOCK as u64 > file.bytes {
-            return Ok(FrameProbe::NoValidFrame(bad("unexpected end of the segment")));
+            return Ok(FrameProbe::NoValidFrame(stop_with("unexpected end of the segment")));
         }
 
         let block = FileRange { file_index, offset, len: BLOCK as u64 };
         let Some(bytes) = self.buffered(block) else { return Ok(FrameProbe::NeedsRead(block)) };
         let salt = self.salt(file_index);
         let Some(header) = parse_frame_header(salt, offset, &bytes[..FRAME_HEAD]) else {
-            return Ok(FrameProbe::NoValidFrame(bad("no valid frame header")));
+            return Ok(FrameProbe::NoValidFrame(stop_with("no valid frame header")));
         };
         if !self.is_expected(&header, file_index, seq) {
-            return Ok(FrameProbe::NoValidFrame(bad("the frame is out of sequence")));
+            return Ok(FrameProbe::NoValidFrame(stop_with("the frame is out of sequence")));
         }
 
         let len = header.frame_bytes();
         if len > file.bytes - offset {
-            return Ok(FrameProbe::NoValidFrame(bad("the file ends in the middle of a frame")));
+            return Ok(FrameProbe::NoValidFrame(stop_with("the file ends in the middle of a frame")));
         }
 
         let whole = FileRange { file_index, offset, len };
@@ -426,7 +426,7 @@ impl Recovery {
         {
             Ok(items) => Ok(FrameProbe::Valid(header, items)),
             Err(FrameFault { fault: RecordFault::Damaged(reason), shards }) => {
-                Ok(FrameProbe::NoValidFrame(BadFrame { shards, damaged_bytes: len, ..bad(reason) }))
+                Ok(FrameProbe::NoValidFrame(ScanStop { shards, corrupt_bytes: len, ..stop_with(reason) }))
             }
             Err(FrameFault { fault: RecordFault::Unknown(what), .. }) => {
                 Err(RecoveryError::UnknownFormat { file: file.path.clone(), offset, what })
@@ -455,7 +455,7 @@ impl Recovery {
     fn scan(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
         let Some(run) = self.runs.get(self.cursor.run) else {
             // The stream has no valid header. All files are unused, unless one of them holds frames.
-            self.become_looking_ahead(BadFrame::BEFORE_ANY_FRAME);
+            self.become_looking_ahead(ScanStop::BEFORE_ANY_FRAME);
             return Ok(None);
         };
 
@@ -471,8 +471,8 @@ impl Recovery {
         }
 
         let mut moves_to_next = None;
-        let mut probe = match self.bad_at_cursor.clone() {
-            Some(bad) => FrameProbe::NoValidFrame(bad),
+        let mut probe = match self.stop_at_cursor.clone() {
+            Some(stop) => FrameProbe::NoValidFrame(stop),
             None => self.probe(file_index, offset)?,
         };
         if let (FrameProbe::NoValidFrame(here), Some(next)) = (&probe, next) {
@@ -484,11 +484,11 @@ impl Recovery {
                 return Err(self.corrupt_frame(here, next));
             }
 
-            self.bad_at_cursor = Some(here.clone());
+            self.stop_at_cursor = Some(here.clone());
             probe = self.probe(next, FRAMES_AT)?;
             moves_to_next = Some(next);
             // If the expected frame is not at the start of the next segment either, report the original position.
-            if matches!(&probe, FrameProbe::NoValidFrame(there) if !there.has_damaged_records()) {
+            if matches!(&probe, FrameProbe::NoValidFrame(there) if !there.has_corrupt_records()) {
                 probe = FrameProbe::NoValidFrame(here);
             }
         }
@@ -504,8 +504,8 @@ impl Recovery {
                 }
                 Ok(None)
             }
-            FrameProbe::NoValidFrame(bad) => {
-                self.on_bad_frame(bad)?;
+            FrameProbe::NoValidFrame(stop) => {
+                self.on_scan_stop(stop)?;
                 Ok(None)
             }
         }
@@ -518,7 +518,7 @@ impl Recovery {
         header: FrameHeader,
         items: Vec<Item>,
     ) -> Result<(), RecoveryError> {
-        self.bad_at_cursor = None;
+        self.stop_at_cursor = None;
         let segment = self.scanned[file_index].file.id;
         for item in items {
             if let Err(Contradiction { shard, reason }) = self.replay.apply(item, segment) {
@@ -566,28 +566,28 @@ impl Recovery {
         Ok(())
     }
 
-    fn on_bad_frame(&mut self, bad: BadFrame) -> Result<(), RecoveryError> {
+    fn on_scan_stop(&mut self, stop: ScanStop) -> Result<(), RecoveryError> {
         if self.cursor.run + 1 == self.runs.len() {
-            self.become_looking_ahead(bad);
+            self.become_looking_ahead(stop);
             return Ok(());
         }
         // A later boot has recorded that the log continues beyond this frame, so it cannot be a torn write.
         if_planted!(Planted::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
-        let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(bad.file_index);
-        Err(self.corrupt_frame(bad, last))
+        let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(stop.file_index);
+        Err(self.corrupt_frame(stop, last))
     }
 
-    /// Reports a bad frame in a log that is known to continue up to the file `up_to`. If a segment in between has
+    /// Reports a missing frame in a log that is known to continue up to the file `up_to`. If a segment in between has
     /// no valid first frame, that position is reported instead of the end of the preceding segment.
-    fn corrupt_frame(&self, mut bad: BadFrame, up_to: usize) -> RecoveryError {
+    fn corrupt_frame(&self, mut stop: ScanStop, up_to: usize) -> RecoveryError {
         let lacks_first_frame =
             |at: &usize| self.scanned[*at].header.is_some() && !self.scanned[*at].holds_frames;
-        if let Some(at) = (bad.file_index + 1..=up_to).find(lacks_first_frame) {
-            bad.file_index = at;
-            bad.offset = FRAMES_AT;
-            bad.reason = "no valid frame header";
+        if let Some(at) = (stop.file_index + 1..=up_to).find(lacks_first_frame) {
+            stop.file_index = at;
+            stop.offset = FRAMES_AT;
+            stop.reason = "no valid frame header";
         }
-        let BadFrame { file_index, offset, seq, reason, shards, .. } = bad;
+        let ScanStop { file_index, offset, seq, reason, shards, .. } = stop;
         RecoveryError::Corruption {
             file: self.scanned[file_index].file.path.clone(),
             offset,

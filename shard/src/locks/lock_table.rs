@@ -80,7 +80,7 @@ pub(crate) struct CommitRecord {
     /// The spans to resolve before the record is removed. They are keys rather than shard ids, so they stay valid
     /// across splits. After two rounds they cover the prepared parts. A staged primary lists its own part too, and a
     /// receipt lists only the primary key.
-    pub(crate) others: Vec<Span>,
+    pub(crate) spans_to_resolve: Vec<Span>,
 }
 
 /// What a staged part has in addition to a prepared one. After a split, only the side with the witness keeps it.
@@ -94,9 +94,12 @@ pub(crate) struct StagedInfo {
 
 /// The status of a transaction at one of its witnesses.
 pub(crate) enum WitnessStatus {
+    /// The witness has a commit record.
     Committed,
+    /// The witness has a staged part.
     Staged,
-    Unknown,
+    /// The witness has neither. The part may never have arrived, or may have been resolved and forgotten.
+    Absent,
 }
 
 /// What a shard holds for a transaction. The simulator checks this module's invariants across shards with it.
@@ -173,7 +176,7 @@ impl PreparedPart {
 
 impl CommitRecord {
     pub(crate) fn size(&self) -> usize {
-        ENTRY_BYTES + self.key.len() + self.others.iter().map(Span::size).sum::<usize>()
+        ENTRY_BYTES + self.key.len() + self.spans_to_resolve.iter().map(Span::size).sum::<usize>()
     }
 }
 
@@ -290,7 +293,7 @@ impl LockTable {
     /// If this shard has the transaction's staged primary, returns the covering spans of all its parts.
     pub(crate) fn staged_covering_spans(&self, id: TransactionId) -> Option<&[Span]> {
         let record = &self.staged.get(&id)?.record;
-        (record.key == self.parts.get(&id)?.primary).then_some(&record.others[..])
+        (record.key == self.parts.get(&id)?.primary).then_some(&record.spans_to_resolve[..])
     }
 
     /// Looks up a transaction at a witness. The key must match too, because after a merge the shard may have the part
@@ -306,7 +309,7 @@ impl LockTable {
         } else if self.staged.get(&id).is_some_and(|staged| is_at_key(&staged.record)) {
             WitnessStatus::Staged
         } else {
-            WitnessStatus::Unknown
+            WitnessStatus::Absent
         }
     }
 

@@ -66,8 +66,10 @@ impl Release {
         let mut ownership = Ownership { service: Service::Serving, ..replica.system.ownership };
         ownership.raise_versions(at.index, self.version);
         replica.forget_changes(ownership.versioned(at).index);
-        let ownerships =
-            self.pieces.iter().map(|piece| Ownership { end_epoch: piece.end_epoch, ..ownership });
+        let ownerships = self
+            .pieces
+            .iter()
+            .map(|piece| Ownership { absorb_fence_epoch: piece.absorb_fence_epoch, ..ownership });
         splits.divide(replica, at, descriptors.into_iter().zip(ownerships).collect());
     }
 }
@@ -107,7 +109,7 @@ fn absorb(
     left_system.ownership.raise_versions(at.index, version);
     // The merged shard ends where the right one did, so it inherits the guard for that boundary. The value must not be
     // 0, which means "never merged": a later split would then not guard its new boundary (`split/parent.rs`).
-    left_system.ownership.end_epoch = right_system.ownership.end_epoch.max(1);
+    left_system.ownership.absorb_fence_epoch = right_system.ownership.absorb_fence_epoch.max(1);
     if_planted!(Bug::SessionsNotAbsorbed => right_system = Default::default());
     left_system.sessions.absorb(at.index, right_system.sessions);
     // A frozen shard has no locks, but its abort watermarks must outlive it.

@@ -52,8 +52,8 @@ pub struct ReleasedPiece {
     pub shard: u64,
     /// Start and end of the range.
     pub range: (Bytes, Bytes),
-    /// See [`Ownership::end_epoch`](super::Ownership::end_epoch).
-    pub end_epoch: u64,
+    /// See [`Ownership::absorb_fence_epoch`](super::Ownership::end_epoch).
+    pub absorb_fence_epoch: u64,
 }
 
 impl Release {

@@ -49,10 +49,14 @@ impl Splits {
         // The parent gets a new end, so it must reject late `Absorb` entries from earlier neighbours. A shard that
         // has never merged cannot get one, and keeps 0 so that older releases can still read its state.
         let whole = replica.system.ownership;
-        let end_epoch = if whole.end_epoch > 0 { child.epoch.range } else { 0 };
+        let absorb_fence_epoch = if whole.absorb_fence_epoch > 0 { child.epoch.range } else { 0 };
         let Mark { term, index } = entry.mark;
         let split = ActivityKind::Split { index, child: child.shard, boundary: child.range.start.clone() };
-        self.divide(replica, entry.mark, vec![(parent, Ownership { end_epoch, ..whole }), (child, whole)]);
+        self.divide(
+            replica,
+            entry.mark,
+            vec![(parent, Ownership { absorb_fence_epoch, ..whole }), (child, whole)],
+        );
         if replica.is_participating() {
             outbox.report(replica.shard, term, split);
         }

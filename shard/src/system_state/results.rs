@@ -108,11 +108,11 @@ impl Results {
         }
         if tag(cursor.rest()) == Some(OWNERSHIP_TAG) {
             let version_offset = cursor.u64()?;
-            let end_epoch = cursor.u64()?;
+            let absorb_fence_epoch = cursor.u64()?;
             let service = *[Service::Serving, Service::Frozen, Service::Held].get(cursor.u64()? as usize)?;
             let zeros = cursor.u64()?;
             let _tag = cursor.u32()?;
-            state.ownership = Ownership { version_offset, end_epoch, service };
+            state.ownership = Ownership { version_offset, absorb_fence_epoch, service };
             // The initial ownership is never encoded, and neither is an empty lock table.
             if zeros != 0 || state.ownership == Ownership::FIRST {
                 return None;
@@ -141,9 +141,9 @@ impl SystemState {
             out.put_u32_le(RECORDING_TAG);
         }
         if self.ownership != Ownership::FIRST {
-            let Ownership { version_offset, end_epoch, service } = self.ownership;
+            let Ownership { version_offset, absorb_fence_epoch, service } = self.ownership;
             out.put_slice(
-                [version_offset, end_epoch, service as u64, 0].map(u64::to_le_bytes).as_flattened(),
+                [version_offset, absorb_fence_epoch, service as u64, 0].map(u64::to_le_bytes).as_flattened(),
             );
             out.put_u32_le(OWNERSHIP_TAG);
         }

@@ -174,8 +174,9 @@ impl Applier<'_, '_> {
             } => {
                 // The primary's record names all parts, and every other one names only the primary.
                 let is_primary = witness[..] == primary[..];
-                let others = if is_primary { owned(covering_spans) } else { vec![Span::Key(owned(primary))] };
-                let record = CommitRecord { key: owned(witness), others };
+                let spans_to_resolve =
+                    if is_primary { owned(covering_spans) } else { vec![Span::Key(owned(primary))] };
+                let record = CommitRecord { key: owned(witness), spans_to_resolve };
                 match self.evaluate_for_locking(part, changes, owned(primary), time_to_live_ms.into()) {
                     Ok(part) => self.stage(owned(id), part, record),
                     Err(not_applied) => not_applied,
@@ -189,7 +190,7 @@ impl Applier<'_, '_> {
                 }
             }
             ArchivedTransactionStep::Commit { id, primary, others, part } => {
-                let record = CommitRecord { key: owned(primary), others: owned(others) };
+                let record = CommitRecord { key: owned(primary), spans_to_resolve: owned(others) };
                 self.commit(owned(id), record, part, changes)
             }
             ArchivedTransactionStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
@@ -262,7 +263,7 @@ impl Applier<'_, '_> {
         }
         // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
-            let CommitRecord { key, others: spans } = record.clone();
+            let CommitRecord { key, spans_to_resolve: spans } = record.clone();
             let route = self.cx.descriptor.route();
             let recovery = TransactionRecovery {
                 id,
@@ -287,7 +288,7 @@ impl Applier<'_, '_> {
                 WitnessStatus::Committed => StepResult::Applied,
                 WitnessStatus::Staged => StepResult::Undecided,
                 // Reporting an abort is safe only if the transaction can never commit afterwards.
-                WitnessStatus::Unknown => {
+                WitnessStatus::Absent => {
                     locks.bar(id);
                     debug_assert!(locks.is_barred(id), "{id:?} is reported as aborted, but can still commit");
                     StepResult::Rejected(Refusal::Aborted)
@@ -295,7 +296,7 @@ impl Applier<'_, '_> {
             },
             Cleanup::Decide { id, primary, commits } => match locks.status(id, &primary) {
                 WitnessStatus::Staged => self.resolve(&[id], commits),
-                WitnessStatus::Committed | WitnessStatus::Unknown => StepResult::Undecided,
+                WitnessStatus::Committed | WitnessStatus::Absent => StepResult::Undecided,
             },
             Cleanup::Forget(ids) => {
                 for id in ids {

@@ -1,7 +1,7 @@
-//! Steps 3 and 4 of recovery: deciding whether the first bad frame is a torn write or corruption, and making the
+//! Steps 3 and 4 of recovery: deciding whether the first invalid frame is a torn write or corruption, and making the
 //! log before it durable.
 
-use super::{BadFrame, FileRange, LookAhead, PendingRewrites, Recovery, RecoveryPhase, UnprovenFrame};
+use super::{FileRange, LookAhead, PendingRewrites, Recovery, RecoveryPhase, ScanStop, UnprovenFrame};
 use crate::RecoveryError;
 use crate::disk::{BLOCK, DiskCall};
 use crate::frame::{FRAME_HEAD, FrameHeader, parse_frame, parse_frame_header};
@@ -10,9 +10,9 @@ use floe_raft::if_planted;
 use std::collections::VecDeque;
 
 impl Recovery {
-    pub(super) fn become_looking_ahead(&mut self, bad: BadFrame) {
-        self.torn_bytes += bad.damaged_bytes;
-        // The log ends at the cursor, even if the bad frame is in the next segment.
+    pub(super) fn become_looking_ahead(&mut self, stop: ScanStop) {
+        self.torn_bytes += stop.corrupt_bytes;
+        // The log ends at the cursor, even if the scan stopped in the next segment.
         let last = self.runs.last().map(|run| run.files[self.cursor.index_in_run]);
         let mut remaining = VecDeque::new();
         if let Some(at) = last {
@@ -21,7 +21,7 @@ impl Recovery {
         let first_later = last.map_or(0, |at| at + 1);
         remaining.extend((first_later..self.scanned.len()).map(|at| (at, FRAMES_AT)));
         if_planted!(Planted::TornTailIgnored => remaining.clear());
-        self.phase = RecoveryPhase::LookingAhead(LookAhead { bad, remaining });
+        self.phase = RecoveryPhase::LookingAhead(LookAhead { stop, remaining });
     }
 
     /// Passes each frame header in the rest of one file to [`Recovery::on_later_frame`], or returns the read that is
@@ -35,11 +35,11 @@ impl Recovery {
             return Ok(None);
         };
 
-        let bad = look_ahead.bad.clone();
+        let stop = look_ahead.stop.clone();
         let file_bytes = self.scanned[file_index].file.bytes;
         let mut at = offset;
         let salt = self.salt(file_index);
-        // The bad frame's length cannot be trusted, so check every block for a frame header.
+        // The invalid frame's length cannot be trusted, so check every block for a frame header.
         while at + BLOCK as u64 <= file_bytes {
             let block = FileRange { file_index, offset: at, len: BLOCK as u64 };
             let Some(bytes) = self.buffered(block) else {
@@ -47,7 +47,7 @@ impl Recovery {
                 return Ok(Some(self.read(block)));
             };
             if let Some(header) = parse_frame_header(salt, at, &bytes[..FRAME_HEAD]) {
-                self.on_later_frame(&bad, file_index, at, &header)?;
+                self.on_later_frame(&stop, file_index, at, &header)?;
             }
             at += BLOCK as u64;
         }
@@ -67,19 +67,19 @@ impl Recovery {
         }
     }
 
-    /// Handles a valid frame header at or after the bad frame. Fails if it proves that the bad frame had been durable.
+    /// Handles a valid frame header at or after `stop`. Fails if it proves that the frame there had been durable.
     /// Otherwise its frame is torn: this adds it to `torn_files` and `torn_bytes`, and raises `durable_known` to what
     /// the header records.
     fn on_later_frame(
         &mut self,
-        bad: &BadFrame,
+        stop: &ScanStop,
         file_index: usize,
         at: u64,
         header: &FrameHeader,
     ) -> Result<(), RecoveryError> {
         let is_stale =
             header.segment != self.scanned[file_index].file.id || self.scanned[file_index].recycled;
-        if is_stale || header.seq < bad.seq {
+        if is_stale || header.seq < stop.seq {
             return Ok(());
         }
 
@@ -90,12 +90,12 @@ impl Recovery {
         }
 
         self.torn_files.insert(file_index);
-        if header.seq == bad.seq {
+        if header.seq == stop.seq {
             return Ok(());
         }
 
-        if header.proves(bad.seq) {
-            return Err(self.corrupt_frame(bad.clone(), file_index));
+        if header.proves(stop.seq) {
+            return Err(self.corrupt_frame(stop.clone(), file_index));
         }
 
         // This frame was never acknowledged and is discarded, but what it says about earlier frames is still true.

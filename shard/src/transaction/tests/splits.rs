@@ -45,7 +45,10 @@ fn split_keeps_locks_records_and_watermarks_with_their_keys() {
             let mut table = LockTable::default();
             table
                 .add_part(id(1, 2), PreparedPart { primary: "p".into(), time_to_live_ms: 1, reads, changes });
-            table.add_record(id(1, 3), CommitRecord { key: span.start().into(), others: Vec::new() });
+            table.add_record(
+                id(1, 3),
+                CommitRecord { key: span.start().into(), spans_to_resolve: Vec::new() },
+            );
             table.bar(id(1, 1));
 
             for (split_key, key) in keys.into_iter().flat_map(|split_key| keys.map(|key| (split_key, key))) {

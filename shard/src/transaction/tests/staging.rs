@@ -99,7 +99,8 @@ fn staged_part_round_trips_and_follows_its_witness_through_split() {
         id(1, 1),
         PreparedPart { primary: "x".into(), time_to_live_ms: 1, reads: Vec::new(), changes },
     );
-    let record = CommitRecord { key: "x".into(), others: vec![Span::Range("a".into(), "y".into())] };
+    let record =
+        CommitRecord { key: "x".into(), spans_to_resolve: vec![Span::Range("a".into(), "y".into())] };
     results.0.locks.add_staged(id(1, 1), StagedInfo { record, stamp: Some((1, 2, 3)) });
     assert_eq!(Results::decode(&results.encode()).as_ref(), Some(&results));
 

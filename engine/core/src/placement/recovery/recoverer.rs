@@ -376,9 +376,9 @@ impl<'a> OrderBuilder<'a> {
         );
         let mut pieces = Vec::new();
         for KeyRange { start, end } in shard.pieces.iter().cloned() {
-            let end_epoch = self.end_epoch_at(&end);
+            let absorb_fence_epoch = self.absorb_fence_epoch_at(&end);
             let id = if start == own_range.start { own_id.0 } else { self.next_shard_id() };
-            pieces.push(ReleasedPiece { shard: id, range: (start, end), end_epoch });
+            pieces.push(ReleasedPiece { shard: id, range: (start, end), absorb_fence_epoch });
         }
         let release = Release {
             held_epoch: epoch.range,
@@ -389,9 +389,9 @@ impl<'a> OrderBuilder<'a> {
         self.add(shard.node, *own_id, own_range, RecoveryOrder::Release(release));
     }
 
-    /// The `end_epoch` of a released piece that ends at this key. The piece refuses to absorb a right neighbor whose
+    /// The `absorb_fence_epoch` of a released piece that ends at this key. The piece refuses to absorb a right neighbor whose
     /// range epoch is not above it.
-    fn end_epoch_at(&self, end: &Bytes) -> u64 {
+    fn absorb_fence_epoch_at(&self, end: &Bytes) -> u64 {
         let Some(right) = self.report.owner_of(end) else { return self.floors.epoch };
         if self.report.needs_release(right) {
             return self.floors.epoch;

@@ -221,7 +221,8 @@ impl<'a> RecoveryReport<'a> {
         let left =
             self.owners.range(..range.start.clone()).next_back().map(|(_, (_, left))| &self.shards[left]);
         let is_refused = left.is_some_and(|neighbor| {
-            neighbor.descriptor.range.end == range.start && neighbor.best.ownership.end_epoch >= epoch.range
+            neighbor.descriptor.range.end == range.start
+                && neighbor.best.ownership.absorb_fence_epoch >= epoch.range
         });
         match shard.best.ownership.service {
             Service::Serving => false,
