@@ -37,11 +37,11 @@ pub fn raise_limit() -> io::Result<u64> {
 pub(crate) fn clients_served(config: &Config) -> usize {
     let limit = sys::open_files_max();
     let served = clients_within(limit, config);
-    let needed = needed(config) + config.clients_max as u64;
-    if needed > limit {
+    let descriptors_needed = descriptors_needed(config) + config.clients_max as u64;
+    if descriptors_needed > limit {
         tracing::warn!(
             limit,
-            needed,
+            descriptors_needed,
             clients_max = served,
             "this process's open file limit is too low for its settings{REMEDY}, or lower `clients_max` or \
              `store.open_files_max`"
@@ -51,12 +51,12 @@ pub(crate) fn clients_served(config: &Config) -> usize {
 }
 
 fn clients_within(limit: u64, config: &Config) -> usize {
-    let left = limit.saturating_sub(needed(config));
+    let left = limit.saturating_sub(descriptors_needed(config));
     config.clients_max.min(usize::try_from(left).unwrap_or(usize::MAX).max(CLIENTS_MIN))
 }
 
 /// The maximum number of descriptors that a node needs, excluding clients.
-fn needed(config: &Config) -> u64 {
+fn descriptors_needed(config: &Config) -> u64 {
     let tables = match &config.store {
         Store::Lsm(settings) => settings.open_files_max as u64,
         Store::Memory => 0,

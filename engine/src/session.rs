@@ -48,9 +48,9 @@ const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
 /// The maximum number of write responses for which a new frame preallocates space.
 const ANSWERS_RESERVED_MAX: usize = 128;
-/// The maximum number of info requests ("questions") whose replies have not been sent. A normal client has one or
+/// The maximum number of info requests whose replies have not been sent. A normal client has one or
 /// two.
-const QUESTIONS_MAX: usize = 16;
+const INFO_REQUESTS_MAX: usize = 16;
 
 /// Why the node closes a client's session.
 #[derive(Debug, thiserror::Error)]
@@ -65,8 +65,8 @@ pub(crate) enum SessionError {
     Answer,
     #[error("a client sent a transaction reply")]
     TransactionReply,
-    #[error("a client sent more than {QUESTIONS_MAX} control requests at once")]
-    TooManyQuestions,
+    #[error("a client sent more than {INFO_REQUESTS_MAX} control requests at once")]
+    TooManyInfoRequests,
     #[error("a client asked for more than {LEADERS_MAX} leaders at once")]
     TooManyLeaders,
     /// The client has no paged listings, and the shard map does not fit in a frame.
@@ -107,9 +107,9 @@ struct State {
     is_poller_notified: bool,
     requests: usize,
     request_bytes: usize,
-    questions: usize,
-    /// The number of replies in `waiting` that answer `questions`.
-    questions_replied: usize,
+    info_requests: usize,
+    /// The number of replies in `waiting` that respond to `info_requests`.
+    info_replies_waiting: usize,
     /// Whether the session is closing. Nothing more is read, but queued responses are still sent.
     is_closed: bool,
 }
@@ -206,7 +206,7 @@ impl State {
         }
     }
 
-    fn takes_more(&self) -> bool {
+    fn accepts_more_input(&self) -> bool {
         !self.is_closed
             && self.waiting.message_count() <= REQUESTS_MAX
             && self.held_bytes() <= ANSWER_BYTES_MAX
@@ -287,7 +287,7 @@ impl Session {
     }
 
     /// Tells the client that all of its unanswered requests are rejected.
-    pub(crate) fn say_farewell(&self) {
+    pub(crate) fn send_farewell(&self) {
         if self.protocol.has(Feature::ControlFrames) {
             return self.send_control(&ControlMessage::Farewell);
         }
@@ -359,11 +359,11 @@ impl Session {
     }
 
     /// Admits a request for information about the node. The caller must follow up with [`Session::reply`].
-    pub(crate) fn begin_question(&self) -> Result<(), SessionError> {
+    pub(crate) fn begin_info_request(&self) -> Result<(), SessionError> {
         let mut state = self.state.lock();
-        state.questions += 1;
-        if state.questions > QUESTIONS_MAX {
-            return Err(SessionError::TooManyQuestions);
+        state.info_requests += 1;
+        if state.info_requests > INFO_REQUESTS_MAX {
+            return Err(SessionError::TooManyInfoRequests);
         }
         Ok(())
     }
@@ -372,10 +372,10 @@ impl Session {
     pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
         let mut state = self.state.lock();
         state.waiting.encoded.push(frame);
-        state.questions_replied += 1;
+        state.info_replies_waiting += 1;
         debug_assert!(
-            state.questions_replied <= state.questions,
-            "session {} replies without a question",
+            state.info_replies_waiting <= state.info_requests,
+            "session {} replies without an info request",
             self.number
         );
         drop(state);
@@ -395,7 +395,7 @@ impl Session {
             if writer.is_empty() {
                 outgoing = std::mem::replace(&mut state.waiting, Outgoing::new(self.protocol));
                 state.sending_bytes = std::mem::take(&mut state.waiting_bytes);
-                state.questions -= std::mem::take(&mut state.questions_replied);
+                state.info_requests -= std::mem::take(&mut state.info_replies_waiting);
                 if outgoing.is_empty() {
                     break;
                 }
@@ -411,7 +411,7 @@ impl Session {
         }
 
         // Stop reading while the client is over its limits, and wait for writability only if data is left.
-        let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
+        let interest = Interest { read: state.accepts_more_input(), write: !writer.is_empty() };
         debug_assert!(state.writer.is_none(), "two threads are sending on session {}", self.number);
         state.writer = Some(writer);
         let previous_interest = std::mem::replace(&mut state.interest, interest);
@@ -425,8 +425,8 @@ impl Session {
     }
 
     /// Whether the node should continue reading from the client.
-    pub(super) fn takes_more(&self) -> bool {
-        self.state.lock().takes_more()
+    pub(super) fn accepts_more_input(&self) -> bool {
+        self.state.lock().accepts_more_input()
     }
 
     pub(super) fn record_heard(&self, now: Nanos) {

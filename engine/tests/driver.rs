@@ -394,7 +394,7 @@ fn requests_are_answered_at_the_request_limit_and_at_shutdown(driver: DriverKind
 }
 
 /// Connects a raw socket, and performs the handshake as node 1.
-fn shake_hands(to: std::net::SocketAddr) -> TcpStream {
+fn handshake(to: std::net::SocketAddr) -> TcpStream {
     let mut socket = TcpStream::connect(to).unwrap();
     socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket.write_all(&identity(1).hello(0, 0).encode()).unwrap();
@@ -424,7 +424,7 @@ fn corrupt_frame_closes_only_its_connection(driver: DriverKind) {
     for at in [0, 5, 7, 8, 12, 20, 30, good.len() - 1] {
         let mut bad = good.clone();
         bad[at] ^= 1;
-        let mut socket = shake_hands(address);
+        let mut socket = handshake(address);
         node.await_connection(UP);
         socket.write_all(&[&good[..], &bad[..]].concat()).unwrap();
         await_closed(socket);
@@ -433,9 +433,9 @@ fn corrupt_frame_closes_only_its_connection(driver: DriverKind) {
     // A second connection from the same core replaces the first. Wait for the first before opening the second,
     // because connections that are accepted together may reach the core in either order. Each is handed over by its
     // own thread, after the handshake's reply.
-    let first = shake_hands(address);
+    let first = handshake(address);
     node.await_connection(UP);
-    let second = shake_hands(address);
+    let second = handshake(address);
     await_closed(first);
     node.await_connection(DOWN);
     node.await_connection(UP);
@@ -551,7 +551,7 @@ fn worker_is_notified_of_dropped_frame(driver: DriverKind) {
     let peers = vec![(NodeId(1), String::new())];
     let options = Options { node: 2, peers, listener: Some(listener), ..Options::of(driver) };
     let mut node = start(dir.path(), options, SendUntilDropped(None));
-    let _reads_nothing = shake_hands(address);
+    let _reads_nothing = handshake(address);
     node.await_connection(DOWN);
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();

@@ -36,7 +36,7 @@ pub(crate) struct Ballot {
 struct InFlightWrite {
     id: WriteId,
     /// When this write completes, the current log is durable up to this index. It may be 0.
-    vouches_to: Index,
+    durable_through: Index,
 }
 
 /// Tracks writes from `ready` to `persisted`.
@@ -98,7 +98,7 @@ impl Writes {
         self.durable = self.durable.min(last_kept);
         if_planted!(Planted::OlderWriteVouches => return);
         for write in self.in_flight.iter_mut() {
-            write.vouches_to = last_kept.min(write.vouches_to);
+            write.durable_through = last_kept.min(write.durable_through);
         }
     }
 
@@ -121,7 +121,7 @@ impl Writes {
         if let Some(ballot) = ballot {
             self.replaced.push_back((self.last_id, std::mem::replace(&mut self.handed_out_ballot, ballot)));
         }
-        self.in_flight.push(InFlightWrite { id: self.last_id, vouches_to: last });
+        self.in_flight.push(InFlightWrite { id: self.last_id, durable_through: last });
         self.last_id
     }
 
@@ -134,7 +134,7 @@ impl Writes {
             self.replaced.give_back();
         }
         while let Some(write) = self.in_flight.pop_if(|write| write.id <= id) {
-            self.durable = self.durable.max(write.vouches_to);
+            self.durable = self.durable.max(write.durable_through);
             if_planted!(Planted::OlderWriteVouches => self.durable = self.durable.min(self.handed_out));
         }
         assert!(

@@ -7,7 +7,7 @@
 //! - `memory_store` and `memory_view` are the built-in in-memory store and its read path.
 //! - `row_tree` and `stored_key` are its ordered map and key type, which the durable store's memtables use as well.
 //! - `fetched` loads the rows that a command's conditions need, for machines that keep rows on disk.
-//! - `export` lets a follower copy a machine's files, and `upkeep` has the types for size estimates and manual
+//! - `export` lets a follower copy a machine's files, and `maintenance` has the types for size estimates and manual
 //!   compactions.
 //!
 //! Each replica owns one machine and calls it on the core's thread. The driver runs the machine's jobs and writes
@@ -19,6 +19,7 @@
 mod export;
 mod fetched;
 mod internals;
+mod maintenance;
 mod memory_store;
 mod memory_view;
 mod planted;
@@ -26,7 +27,6 @@ mod row_tree;
 pub mod state_machine;
 mod state_view;
 mod stored_key;
-mod upkeep;
 
 #[cfg(test)]
 mod tests;
@@ -34,6 +34,7 @@ mod tests;
 pub use export::{Export, FilePosition};
 pub use fetched::Fetched;
 pub use internals::StoreInternals;
+pub use maintenance::{Compacting, Estimate};
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
 pub use row_tree::RowTree;
 pub use state_machine::{
@@ -42,4 +43,3 @@ pub use state_machine::{
 };
 pub use state_view::StateView;
 pub use stored_key::StoredKey;
-pub use upkeep::{Compacting, Estimate};

@@ -199,13 +199,13 @@ impl MultiRaft {
             if table[slot].work.merge.is_in_progress() {
                 table.enqueue(slot);
             }
-            if table[slot].needs_watching() {
+            if table[slot].needs_heartbeat_check() {
                 table.watch(slot);
             }
         }
 
         leadership.check_apply_stalls(table);
-        snapshots.log_budget.relieve(&mut snapshots.schedule, table, outbox);
+        snapshots.log_budget.reclaim_memory(&mut snapshots.schedule, table, outbox);
         table.shrink();
         self.update_backpressure();
     }

@@ -124,8 +124,8 @@ impl Peers {
         assert!(cores > 0, "{node} reports zero cores");
         self.cores_of.insert(node, cores);
         let same_core = self.me.core..self.me.core + 1;
-        let talked_to = if cores == self.cores { same_core } else { 0..cores };
-        self.connected.extend(talked_to.map(|core| CoreAddr { node, core }));
+        let peer_cores = if cores == self.cores { same_core } else { 0..cores };
+        self.connected.extend(peer_cores.map(|core| CoreAddr { node, core }));
     }
 
     pub(super) fn down(&mut self, peer: CoreAddr) {

@@ -275,7 +275,7 @@ impl Repairs {
 
         // Only corruption needs a snapshot, and only a healthy leader can send one. Reads would wait for entries
         // that are no longer applied, so they are sent elsewhere.
-        let source = if needs_repair && !is_leaderless { impairment.source_of_repair(replica) } else { None };
+        let source = if needs_repair && !is_leaderless { impairment.repair_source(replica) } else { None };
         impairment.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
@@ -384,7 +384,7 @@ impl Impairment {
 
     /// The leader to ask for a snapshot. A former leader first applies the entries that its callers are waiting
     /// for, if it can.
-    fn source_of_repair(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
+    fn repair_source(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
         let is_stuck = self.severity == Severity::Lost || replica.has_failed_fetch();
         let owes_answers = replica.proposals.len() > 0 && !is_stuck;
         let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;

@@ -54,7 +54,7 @@ pub(crate) struct ReplicaTable {
     /// Whether followers reject commands.
     is_full: bool,
     /// Whether leaders send less to lagging followers.
-    is_pressed: bool,
+    is_under_pressure: bool,
 
     slots: Slots,
     #[expect(clippy::vec_box, reason = "a vector has spare capacity, and replicas are large")]
@@ -175,7 +175,7 @@ impl ReplicaTable {
         self.throttled.contains(&slot)
     }
 
-    pub(crate) fn takes_commands(&self, slot: usize) -> bool {
+    pub(crate) fn accepts_commands(&self, slot: usize) -> bool {
         !self.is_full && !self.is_throttled(slot)
     }
 
@@ -184,10 +184,10 @@ impl ReplicaTable {
     }
 
     /// Calls [`Raft::set_pressed`] on all current and future replicas.
-    pub(crate) fn set_pressed(&mut self, is_pressed: bool) {
-        if std::mem::replace(&mut self.is_pressed, is_pressed) != is_pressed {
+    pub(crate) fn set_pressed(&mut self, is_under_pressure: bool) {
+        if std::mem::replace(&mut self.is_under_pressure, is_under_pressure) != is_under_pressure {
             for (_, slot) in self.slots.range(..) {
-                self.replicas[slot].raft.set_pressed(is_pressed);
+                self.replicas[slot].raft.set_pressed(is_under_pressure);
                 self.queue.push(slot);
             }
         }
@@ -271,7 +271,7 @@ impl ReplicaTable {
             raft.owe_promise(self.now, self.promise_owed_ns);
         }
         raft.set_full(self.is_full);
-        raft.set_pressed(self.is_pressed);
+        raft.set_pressed(self.is_under_pressure);
 
         let replica = Box::new(Replica::new(&state, descriptor, raft, machine));
         let slot = self.free.pop().unwrap_or(self.replicas.len());
@@ -402,7 +402,7 @@ impl ReplicaTable {
         self.timers.pop_due(self.now)
     }
 
-    /// Has the next heartbeat check the replica's slow work in progress. See [`Replica::needs_watching`].
+    /// Has the next heartbeat check the replica's slow work in progress. See [`Replica::needs_heartbeat_check`].
     pub(crate) fn watch(&mut self, slot: usize) {
         self.watched.insert(slot);
     }
@@ -447,7 +447,7 @@ impl ReplicaTable {
     }
 
     /// Whether a core was heard recently enough not to count as silent.
-    pub(crate) fn hears(&self, core: CoreAddr, peers: &Peers) -> bool {
+    pub(crate) fn is_responsive(&self, core: CoreAddr, peers: &Peers) -> bool {
         self.now() < peers.silent_at(peers.heard_at(core), &self.config().raft)
     }
 }

@@ -393,8 +393,8 @@ pub fn rows(bytes: &[u8]) {
 }
 
 fn all_rows() -> Vec<Vec<u8>> {
-    let nasty: Vec<u8> = (0..=255).collect();
-    let of = |format| [line(format, b"key", b"a value"), line(format, &nasty, b"\t\\")];
+    let all_bytes: Vec<u8> = (0..=255).collect();
+    let of = |format| [line(format, b"key", b"a value"), line(format, &all_bytes, b"\t\\")];
     [Format::Tsv, Format::Ndjson].into_iter().flat_map(of).map(|line| line.trim_end().into()).collect()
 }
 

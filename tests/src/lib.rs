@@ -20,9 +20,6 @@ mod pages {
     #[doc = include_str!("../../docs/src/embedding.md")]
     struct Embedding;
 
-    #[doc = include_str!("../../docs/src/growing.md")]
-    struct Growing;
-
     #[doc = include_str!("../../docs/src/state-machines.md")]
     struct StateMachines;
 

@@ -219,8 +219,8 @@ mod tests {
 
     #[test]
     fn arbitrary_bytes_round_trip_through_a_line() {
-        let nasty: Vec<u8> = (0..=255).chain("é\\x\t\n\"".bytes()).collect();
-        for bytes in [b"plain".to_vec(), "ümlaut".into(), nasty] {
+        let all_bytes: Vec<u8> = (0..=255).chain("é\\x\t\n\"".bytes()).collect();
+        for bytes in [b"plain".to_vec(), "ümlaut".into(), all_bytes] {
             for (format, key, value) in [(Format::Tsv, "1", "2"), (Format::Ndjson, "key", "value")] {
                 let line = line(format, &bytes, &bytes);
                 let (end, body) = line.as_bytes().split_last().expect("it isn't empty");

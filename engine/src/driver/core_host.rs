@@ -221,7 +221,7 @@ impl CoreHost {
                 let park_until = writes.park_until;
                 let (recipient, requests) = writes.unpack();
                 self.admit(
-                    RequestGroup { recipient, first, changes_something: true, arrival },
+                    RequestGroup { recipient, first, has_side_effects: true, arrival },
                     park_until,
                     requests,
                 );
@@ -230,12 +230,8 @@ impl CoreHost {
     }
 
     fn admit_one(&mut self, Post { request, deadline, park_until, slot }: Post, arrival: Option<Arrival>) {
-        let group = RequestGroup {
-            recipient: slot,
-            first: 0,
-            changes_something: request.has_side_effects(),
-            arrival,
-        };
+        let group =
+            RequestGroup { recipient: slot, first: 0, has_side_effects: request.has_side_effects(), arrival };
         self.admit(group, park_until, [(request, deadline)].into_iter());
     }
 

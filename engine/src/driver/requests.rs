@@ -25,7 +25,7 @@ const ENTRIES_MAX: usize = 1 << (u32::BITS - OFFSET_BITS);
 pub(super) struct RequestGroup {
     pub(super) recipient: Arc<dyn Recipient>,
     pub(super) first: u32,
-    pub(super) changes_something: bool,
+    pub(super) has_side_effects: bool,
     /// The arrival of the first request, or `None` if the group bypassed admission control and only the worker
     /// limits it.
     pub(super) arrival: Option<Arrival>,
@@ -133,7 +133,7 @@ impl Drop for Requests {
         for GroupEntry { waiting, group, .. } in self.entries.drain(..) {
             let Some(group) = group else { continue };
             // A write may already be in the Raft log, so its outcome is unknown. A read can simply be rejected.
-            let answer = if group.changes_something {
+            let answer = if group.has_side_effects {
                 Reply::Unknown(UnknownReason::ShuttingDown)
             } else {
                 Reply::Refused(core_stopped())
@@ -160,11 +160,11 @@ mod tests {
         }
     }
 
-    fn group(recorder: &Arc<Recorder>, first: u32, changes_something: bool) -> RequestGroup {
+    fn group(recorder: &Arc<Recorder>, first: u32, has_side_effects: bool) -> RequestGroup {
         RequestGroup {
             recipient: recorder.clone(),
             first,
-            changes_something,
+            has_side_effects,
             arrival: Some(Arrival::default()),
         }
     }

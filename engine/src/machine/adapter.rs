@@ -20,11 +20,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// A machine's error messages are truncated to this many characters, because they may quote a 16 MiB command.
 const REASON_CHARS_MAX: usize = 1024;
 
-pub(super) type Make<M> = Arc<dyn Fn(ShardId) -> M + Send + Sync>;
+pub(super) type MachineConstructor<M> = Arc<dyn Fn(ShardId) -> M + Send + Sync>;
 
 /// The factory and the optional capabilities, shared by all machines of a node.
 pub(super) struct MachineKind<M> {
-    pub(super) make: Make<M>,
+    pub(super) make: MachineConstructor<M>,
     pub(super) split: Option<SplitMethods<M>>,
     pub(super) merge: Option<fn(&mut M, &KeyRange, M)>,
     pub(super) files: Option<Arc<FileStore<M>>>,

@@ -19,7 +19,7 @@
 //! - A history is never deleted while a durable WAL record may refer to it.
 //! - Cores do no I/O in this module, except to open the root directory, and the files at startup.
 
-use super::adapter::Make;
+use super::adapter::MachineConstructor;
 use super::files_root::{OpenRoot, Root};
 use super::{Files, Machine, Result, Task};
 use bytes::Bytes;
@@ -209,7 +209,7 @@ fn delete_within(dir: &DataPath, is_unused: impl Fn(&str) -> bool) {
 /// The histories of one replica.
 pub(super) struct ShardFiles<M> {
     store: Arc<FileStore<M>>,
-    make: Make<M>,
+    make: MachineConstructor<M>,
     shard: ShardId,
     history: Arc<History>,
     /// Histories superseded by a leader's snapshot. They are kept until that snapshot is installed, because the WAL
@@ -221,7 +221,7 @@ pub(super) struct ShardFiles<M> {
 }
 
 impl<M: Machine> ShardFiles<M> {
-    pub(super) fn new(store: &Arc<FileStore<M>>, make: &Make<M>, shard: ShardId) -> Self {
+    pub(super) fn new(store: &Arc<FileStore<M>>, make: &MachineConstructor<M>, shard: ShardId) -> Self {
         let make = make.clone();
         let history = History::begin(&store.root, shard, true);
         let store = store.clone();
@@ -338,7 +338,7 @@ impl Dump for Flush {
 /// A snapshot from the leader that is being received into a new history.
 struct IncomingSnapshot<M> {
     store: Arc<FileStore<M>>,
-    make: Make<M>,
+    make: MachineConstructor<M>,
     shard: ShardId,
     history: Arc<History>,
     /// The machine holding the snapshot's state. It is set once all chunks have been received and imported.

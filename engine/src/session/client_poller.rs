@@ -202,7 +202,7 @@ impl ClientConnection {
             // Frames that precede a read error are still handled.
             let handled = frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began));
             let reason = match (handled, read) {
-                (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
+                (Ok(()), Ok(got)) if got == buffer.len() && self.session.accepts_more_input() => continue,
                 (Ok(()), Ok(_)) => return,
                 (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),
                 (Ok(()), Err(error @ (FrameError::Codec(_) | FrameError::Tls(_)))) => error.to_string(),

@@ -72,7 +72,7 @@ impl<'a> Pem<'a> {
     /// Fails if the file contains something that may be a revocation list in a form that would be ignored. Comments
     /// between sections are allowed.
     pub(crate) fn check_no_list_is_skipped(&self) -> Result<(), TlsError> {
-        let refuse = |what: &str| {
+        let reject = |what: &str| {
             Err(self.fault(format!(
                 "has {what}, which would be skipped. A list of revoked certificates must be PEM, from \
                  \"{BEGIN}{REVOKED}{DASHES}\" on: `openssl crl -inform DER` converts one"
@@ -80,13 +80,13 @@ impl<'a> Pem<'a> {
         };
         // DER uses such bytes as the tags of integers and object identifiers.
         if self.bytes.iter().any(|&byte| byte < b'\t') {
-            return refuse("binary data such as DER");
+            return reject("binary data such as DER");
         }
 
         let is_other_list =
             |label: &str| label != REVOKED && ["CRL", "PKCS", "CMS"].iter().any(|word| label.contains(word));
         if self.sections()?.iter().any(|(label, _)| is_other_list(label)) {
-            return refuse("a section for lists or bundles with another label");
+            return reject("a section for lists or bundles with another label");
         }
 
         let intermediates = self.bytes.utf8_chunks().flat_map(|chunk| {
@@ -99,7 +99,7 @@ impl<'a> Pem<'a> {
         if words
             .any(|word| word.len() >= BASE64_LINE_MIN && (word.starts_with("MI") || word.starts_with("LS0t")))
         {
-            return refuse("Base64 outside of a section");
+            return reject("Base64 outside of a section");
         }
         Ok(())
     }

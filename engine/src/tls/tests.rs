@@ -223,9 +223,9 @@ fn ca_can_be_rotated_through_a_file_with_old_and_new_ca() {
 #[test]
 fn ca_expires_soon_in_the_last_tenth_of_its_lifetime() {
     // A CA's validity starts an hour before its creation.
-    for (lasts_s, is_near) in [(YEAR_S, false), (DAY_S, false), (200, true)] {
+    for (validity_s, is_near) in [(YEAR_S, false), (DAY_S, false), (200, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(dir.path(), lasts_s).unwrap();
+        let authority = Authority::create(dir.path(), validity_s).unwrap();
         let trust = node(&authority.issue(&NODE, &[], YEAR_S).unwrap()).unwrap().status().trust;
         assert_eq!((trust.ca_expires_at(), trust.ca_expires_soon()), (Some(authority.expires_at()), is_near));
     }

@@ -222,7 +222,7 @@ fn exchange_hellos(
     shared: &AcceptorState,
 ) -> Result<(), HandshakeError> {
     let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
-    let holder = shared.maybe_shake_hands(&mut channel)?;
+    let holder = shared.maybe_tls_handshake(&mut channel)?;
     let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
     if hello.has_postscript {
         channel.write(&HelloReply::SendPostscript.encode())?;
@@ -244,7 +244,7 @@ fn exchange_hellos(
     };
 
     channel.write(&HelloReply::Accepted(own).encode())?;
-    if own.has_last_word(&hello) {
+    if own.sends_final_verdict(&hello) {
         shared.read_final_verdict(&hello, &mut channel)?;
     }
 
@@ -268,7 +268,7 @@ fn exchange_hellos(
 
 impl AcceptorState {
     /// Runs the TLS handshake if the other end starts one, and returns the holder of its certificate.
-    fn maybe_shake_hands(&self, channel: &mut Channel) -> Result<Option<Holder>, HandshakeError> {
+    fn maybe_tls_handshake(&self, channel: &mut Channel) -> Result<Option<Holder>, HandshakeError> {
         if !channel.begins_with_tls().map_err(ChannelError::Io)? {
             return Ok(None);
         }
@@ -279,7 +279,7 @@ impl AcceptorState {
             channel.linger();
             return Err(error);
         };
-        let handshake = channel.shake_hands(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
+        let handshake = channel.handshake(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
         if matches!(handshake, Err(ChannelError::Tls(_))) {
             channel.linger();
         }
@@ -303,7 +303,7 @@ impl AcceptorState {
     /// Validates a hello. Returns this node's hello if the sender is accepted, and otherwise the reason for
     /// rejecting it.
     fn check_hello(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
-        let refuse = |code, text: String| Err((code, text));
+        let reject = |code, text: String| Err((code, text));
         let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
         let is_client = hello.kind == HelloKind::Client;
         if hello.cluster != own.cluster && !(is_client && hello.cluster == 0) {
@@ -312,12 +312,12 @@ impl AcceptorState {
                 cluster_text(hello.cluster),
                 cluster_text(own.cluster)
             );
-            return refuse(RefusalCode::WrongCluster, text);
+            return reject(RefusalCode::WrongCluster, text);
         }
         if own.common_version(hello).is_none() {
             let min = own.protocol_min;
             let max = own.protocol_max;
-            return refuse(
+            return reject(
                 RefusalCode::Version,
                 format!("{} speaks protocol versions {min} to {max}", own.node),
             );
@@ -333,9 +333,9 @@ impl AcceptorState {
         }
 
         // The remaining checks apply only to peers.
-        hello.check_meant_for(&own)?;
+        hello.check_target(&own)?;
         if hello.node == own.node {
-            return refuse(
+            return reject(
                 RefusalCode::OwnNode,
                 format!("this node is {} itself: each node needs a unique id", own.node),
             );
@@ -349,17 +349,17 @@ impl AcceptorState {
                 hello.node,
                 all.join(" ")
             );
-            return refuse(RefusalCode::UnknownNode, text);
+            return reject(RefusalCode::UnknownNode, text);
         }
         if hello.node > own.node {
             let text = format!("{} has the lower id, so it is the one that connects", own.node);
-            return refuse(RefusalCode::WrongDirection, text);
+            return reject(RefusalCode::WrongDirection, text);
         }
         let Some(mailbox) = self.mailboxes.get(usize::from(hello.target_core)) else {
-            return refuse(RefusalCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
+            return reject(RefusalCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
         };
         if mailbox.is_closed() {
-            return refuse(RefusalCode::NotReady, format!("{} is stopping", own.node));
+            return reject(RefusalCode::NotReady, format!("{} is stopping", own.node));
         }
         self.check_directories(self.stores.introduce(own, hello.node), hello)
     }

@@ -55,7 +55,7 @@ impl Channel {
 
     /// Runs the TLS handshake and returns the other end's certificate. The dialing end learns only from its next
     /// read whether its own certificate was accepted.
-    pub(super) fn shake_hands(
+    pub(super) fn handshake(
         &mut self,
         keyring: &Keyring,
         cipher: Cipher,

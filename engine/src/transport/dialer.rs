@@ -103,7 +103,7 @@ impl DialSetup {
 
         let connection = connected.and_then(|(channel, hello)| {
             let verdict = self.check(&own, &hello).and_then(|()| stores.record(&hello));
-            if own.has_last_word(&hello) {
+            if own.sends_final_verdict(&hello) {
                 let final_message = match &verdict {
                     Ok(()) => HelloReply::Accepted(own),
                     Err((code, text)) => HelloReply::Refused { code: *code, text: text.clone() },
@@ -131,7 +131,7 @@ impl DialSetup {
         if hello.cluster != own.cluster {
             return wrong(format!("{} belongs to cluster {}", hello.node, cluster_text(hello.cluster)));
         }
-        hello.check_meant_for(own)?;
+        hello.check_target(own)?;
         if hello.core != own.target_core || hello.target_core != own.core {
             return wrong(format!(
                 "core {} answers core {}, but another one was asked",
@@ -201,7 +201,7 @@ fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, Dia
 fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
     let mut channel = open(address)?;
     let handshake =
-        keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.shake_hands(keyring, cipher));
+        keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.handshake(keyring, cipher));
     // An older build responds to a handshake by closing the connection.
     let is_closed =
         |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);

@@ -8,7 +8,7 @@
 //! A client may send any request to any node, and the request then takes the same path as a local caller's
 //! (`gateway/requests.rs`). A get whose row is in memory is answered in the turn that reads it from the socket
 //! (`gateway/gets.rs`). Over TLS, the client's certificate determines what it may request (`gateway/permit.rs`).
-//! Any message other than a request or a question about the node closes the session and is logged.
+//! Any message other than a request or an info request closes the session and is logged.
 //!
 //! A node accepts [`crate::Config::clients_max`] sessions, plus a few *spare* ones so that operators can still
 //! connect when it is full. A spare session may request the status and change members, but cannot access rows.
@@ -57,7 +57,7 @@ use std::time::Duration;
 const SPARE_SESSIONS: usize = 8;
 /// Threads per core for work that would take a core too long: lookups, and the gets that do not fit into its turn.
 const HELPERS_PER_CORE: usize = 4;
-/// The number of threads that answer questions about the node.
+/// The number of threads that serve info requests.
 const STATUS_THREADS: usize = 4;
 /// How long shutdown waits for the last responses to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +81,7 @@ pub struct Gateway {
     sessions: Mutex<Sessions>,
     /// Threads for work that takes time but never blocks.
     helpers: Arc<Pool>,
-    /// Threads that answer questions about the node, which may block.
+    /// Threads that serve info requests, which may block.
     status_threads: Arc<Pool>,
     /// Threads that read rows for consistency checks.
     checkers: Arc<Pool>,
@@ -272,7 +272,7 @@ impl Gateway {
     pub(crate) fn close(&self) {
         self.sessions.lock().is_closed = true;
         for session in self.all_sessions().iter() {
-            session.say_farewell();
+            session.send_farewell();
         }
         self.await_end(DISCONNECT_TIMEOUT);
         for session in self.all_sessions().iter() {
@@ -295,12 +295,12 @@ impl Gateway {
         }
     }
 
-    /// Returns the frame that answers a client's question. May block on the cores or the disk.
+    /// Returns the frame that responds to a client's info request. May block on the cores or the disk.
     ///
     /// # Errors
     /// Returns the reason if the client's connection must be closed.
-    fn reply_to(&self, question: Info) -> Result<Option<Vec<u8>>, SessionError> {
-        Ok(match question {
+    fn reply_to(&self, info_request: Info) -> Result<Option<Vec<u8>>, SessionError> {
+        Ok(match info_request {
             Info::AskMap { known } => Some(self.map_frame(known).ok_or(SessionError::MapTooLarge)?),
             Info::AskStatus => listing::status_frame(self.status()),
             Info::ForgetStore { node } => {

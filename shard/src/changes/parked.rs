@@ -150,7 +150,7 @@ impl ParkedPolls {
 
     /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
     /// longer speak for these keys.
-    pub(crate) fn send_all_back(self, outbox: &mut TurnOutbox) {
+    pub(crate) fn end_all(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
             outbox.reply(poll.id, LeaderReply::Resend);
         }

@@ -102,7 +102,7 @@ impl Elections {
                 let replica = &table[slot];
                 // Without a majority, further campaigns are pointless. The pass that runs when a peer returns
                 // schedules the next one.
-                if replica.raft.tied_to().is_some() && !hears_quorum(replica, peers, table) {
+                if replica.raft.tied_to().is_some() && !is_quorum_responsive(replica, peers, table) {
                     table[slot].raft.schedule_campaign(Nanos::MAX);
                 } else if replica.reaches_quorum() {
                     self.in_flight.insert(slot);
@@ -148,7 +148,9 @@ pub(super) fn schedule_ranked_campaign(
     let rank_hash = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
     let is_ahead = |id: &ReplicaId| {
         let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
-        !is_leader && rank_hash(*id) < rank_hash(replica.id) && hears(replica, *id, peers, table)
+        !is_leader
+            && rank_hash(*id) < rank_hash(replica.id)
+            && is_member_responsive(replica, *id, peers, table)
     };
     let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
 
@@ -159,13 +161,13 @@ pub(super) fn schedule_ranked_campaign(
     }
 }
 
-fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &ReplicaTable) -> bool {
-    id == replica.id || replica.routes.to(id).is_some_and(|core| table.hears(core, peers))
+fn is_member_responsive(replica: &Replica, id: ReplicaId, peers: &Peers, table: &ReplicaTable) -> bool {
+    id == replica.id || replica.routes.to(id).is_some_and(|core| table.is_responsive(core, peers))
 }
 
-fn hears_quorum(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool {
+fn is_quorum_responsive(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool {
     let voters = &replica.raft.membership().voters;
-    voters.iter().filter(|&&id| hears(replica, id, peers, table)).count() > voters.len() / 2
+    voters.iter().filter(|&&id| is_member_responsive(replica, id, peers, table)).count() > voters.len() / 2
 }
 
 /// Whether the replica can use a head start now. A candidate cannot, because it would only throw away the votes

@@ -222,11 +222,12 @@ impl Leadership {
     ///
     /// The election is not delayed if the leader's node has restarted, because it no longer leads.
     pub(super) fn extend_timer_if_alive(&self, slot: usize, table: &mut ReplicaTable) {
-        let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
+        let has_many_active_replicas =
+            table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
         let peers = &self.peers;
         let now = table.now();
         let (replica, config) = table.with_config(slot);
-        let is_late = is_crowded || replica.raft.has_called_leader();
+        let is_late = has_many_active_replicas || replica.raft.has_called_leader();
         let leader_heard_at = if replica.raft.is_leader() { None } else { replica.raft.leader_heard_at() };
         let led_at = leader_heard_at.unwrap_or(Nanos::MAX);
         let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);

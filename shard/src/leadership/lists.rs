@@ -48,7 +48,7 @@ struct ListFlags {
     needs_retry: bool,
     /// The leader has committed something since it joined the settle list, and its followers lack only the new
     /// commit index.
-    is_flowing: bool,
+    is_replicating_steadily: bool,
 }
 
 impl LeaderLists {
@@ -95,7 +95,7 @@ impl Leadership {
     pub(crate) fn update_lists(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
         let now = table.now();
         let replica = &mut table[slot];
-        if !leads_awake(replica) {
+        if !is_active_leader(replica) {
             return false;
         }
         if slot >= self.lists.flags.len() {
@@ -111,7 +111,8 @@ impl Leadership {
                 replica.raft.begin_waiting(now);
             }
         } else if self.lists.settle.contains(slot) {
-            self.lists.flags[slot].is_flowing |= needed_retry && replica.raft.has_sent_log_to_all();
+            self.lists.flags[slot].is_replicating_steadily |=
+                needed_retry && replica.raft.has_sent_log_to_all();
         } else if self.needs_settling(replica) {
             self.lists.settle.push(slot);
         } else {
@@ -146,12 +147,16 @@ impl Leadership {
         let config = table.config();
         for _ in 0..self.lists.settle_quota(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
             let LeaderLists { settle, flags, .. } = &self.lists;
-            table.prefetch_slots(false, |ahead| settle.get(ahead).filter(|&slot| !flags[slot].is_flowing));
+            table.prefetch_slots(false, |ahead| {
+                settle.get(ahead).filter(|&slot| !flags[slot].is_replicating_steadily)
+            });
             let Some(slot) = self.lists.settle.pop() else { break };
             // A busy group goes to the back of the list, because its appends will probably settle it.
-            if std::mem::take(&mut self.lists.flags[slot].is_flowing) || self.lists.flags[slot].needs_retry {
+            if std::mem::take(&mut self.lists.flags[slot].is_replicating_steadily)
+                || self.lists.flags[slot].needs_retry
+            {
                 self.lists.settle.push(slot);
-            } else if leads_awake(&table[slot]) {
+            } else if is_active_leader(&table[slot]) {
                 self.settle(slot, table, outbox);
             }
         }
@@ -164,7 +169,7 @@ impl Leadership {
     fn retry(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let replica = &table[slot];
-        if !leads_awake(replica)
+        if !is_active_leader(replica)
             || !self.needs_retry(replica)
             || self.older.maybe_quiesce(slot, &self.peers, table)
         {
@@ -214,7 +219,7 @@ impl Leadership {
     }
 }
 
-fn leads_awake(replica: &Replica) -> bool {
+fn is_active_leader(replica: &Replica) -> bool {
     replica.is_leading() && !replica.raft.is_quiet()
 }
 

@@ -228,7 +228,7 @@ impl LocalLeaderBalancer {
 fn is_eligible(core: CoreAddr, peers: &Peers, supports: &Supports, table: &ReplicaTable) -> bool {
     // A core that has given up leading stops asking for support, so its support is not running.
     table.now() >= peers.booted_at(core).saturating_add(SETTLE_NS)
-        && table.hears(core, peers)
+        && table.is_responsive(core, peers)
         && peers.health(core) == CoreHealth::Fit
         && supports.given(core).is_none_or(|given| given.is_running())
 }

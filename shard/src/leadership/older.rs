@@ -105,7 +105,7 @@ impl OlderNodes {
 
     /// Wakes the groups that are led from silent cores.
     pub(crate) fn wake_led_from_silent_cores(&mut self, peers: &Peers, table: &mut ReplicaTable) {
-        let is_silent = |core: &CoreAddr| *core != peers.me() && !table.hears(*core, peers);
+        let is_silent = |core: &CoreAddr| *core != peers.me() && !table.is_responsive(*core, peers);
         for core in Vec::from_iter(self.quiet.keys().copied().filter(is_silent)) {
             self.wake_led_from(core, peers.heard_at(core), table);
         }
@@ -174,7 +174,7 @@ impl OlderNodes {
             return false;
         }
 
-        let live = replica.routes.iter().filter(|(_, core)| table.hears(*core, peers));
+        let live = replica.routes.iter().filter(|(_, core)| table.is_responsive(*core, peers));
         let live: Vec<ReplicaId> = live.map(|(id, _)| *id).collect();
         let is_quiet = table[slot].raft.maybe_quiesce(now, |id| live.contains(&id));
         if is_quiet {

@@ -180,7 +180,7 @@ pub(crate) struct Successor {
 pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Vec<Successor> {
     let replica = &table[slot];
     let mut all = Vec::from_iter(replica.other_voters().filter_map(|id| {
-        let core = replica.routes.to(id).filter(|&core| table.hears(core, peers))?;
+        let core = replica.routes.to(id).filter(|&core| table.is_responsive(core, peers))?;
         let stays = replica.work.current_move.is_none_or(|order| order.from != Some(core.node));
         Some(Successor {
             id,

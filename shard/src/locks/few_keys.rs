@@ -45,10 +45,10 @@ impl<O: Copy + Eq> FewKeys<O> {
     /// Returns the position and the owner of the first key in the span whose owner satisfies `accepts`.
     pub(super) fn find(&self, span: Span<&[u8]>, mut accepts: impl FnMut(O) -> bool) -> Option<(usize, O)> {
         let mut entries = self.keys.iter().zip(&self.hashes);
-        let sought_hash = hash_of(span.start());
+        let wanted_hash = hash_of(span.start());
         let at = match span {
-            Span::Key(sought) => entries.position(|((key, owner), hash)| {
-                *hash == sought_hash && **key == *sought && accepts(*owner)
+            Span::Key(wanted) => entries.position(|((key, owner), hash)| {
+                *hash == wanted_hash && **key == *wanted && accepts(*owner)
             })?,
             Span::Range(..) => {
                 entries.position(|((key, owner), _)| span.overlaps(&Span::Key(key)) && accepts(*owner))?

@@ -74,8 +74,8 @@ impl MultiRaft {
     ) -> Result<(), Answer> {
         let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
         let slot = self.begin_request(now, shard, SampledRequest::Read(key))?;
-        let reading = ReadKind::Query(query);
-        self.begin_read(slot, PendingRead { id, kind: reading, range_epoch, consistency })?;
+        let kind = ReadKind::Query(query);
+        self.begin_read(slot, PendingRead { id, kind, range_epoch, consistency })?;
         self.open_request(slot);
         Ok(())
     }
@@ -91,8 +91,8 @@ impl MultiRaft {
         consistency: Consistency,
     ) -> Result<(), Answer> {
         let slot = self.begin_request(now, shard, SampledRequest::Read(&key))?;
-        let reading = ReadKind::Custom { key, payload };
-        self.begin_read(slot, PendingRead { id, kind: reading, range_epoch, consistency })?;
+        let kind = ReadKind::Custom { key, payload };
+        self.begin_read(slot, PendingRead { id, kind, range_epoch, consistency })?;
         self.open_request(slot);
         Ok(())
     }
@@ -205,8 +205,8 @@ impl MultiRaft {
         let needs_confirming = request.needs_leadership_check();
         let _is_resolve =
             matches!(&*request, LeaderRequest::Cleanup(cleanup) if !cleanup.outcomes().0.is_empty());
-        let reading = ReadKind::Leader(request);
-        let read = PendingRead { id, kind: reading, range_epoch, consistency: Consistency::Linearizable };
+        let kind = ReadKind::Leader(request);
+        let read = PendingRead { id, kind, range_epoch, consistency: Consistency::Linearizable };
         if needs_confirming {
             self.begin_read(slot, read)?;
         } else if let Some(answer) = self.table[slot].serve(now, read, &mut self.outbox) {

@@ -314,7 +314,7 @@ impl MultiRaft {
         // A follower that accepts or applies no entries would never reach the read index, so send its readers
         // elsewhere.
         if self.table[slot].has_follower_reads()
-            && (!self.table.takes_commands(slot)
+            && (!self.table.accepts_commands(slot)
                 || self.leadership.apply_stalls.check(slot, &self.table).is_err())
         {
             self.table[slot].redirect_reads(&mut self.outbox);

@@ -21,10 +21,10 @@ const SECOND: Nanos = 1_000_000_000;
 /// accumulated time during which the core has had a shortage.
 const ANNOUNCE_NS: Nanos = SECOND;
 const SHED_NS: Nanos = 2 * SECOND;
-const STRAIN_NS_MAX: Nanos = 3 * SECOND;
+const SHORTAGE_NS_MAX: Nanos = 3 * SECOND;
 /// Strain falls this many times as fast as it rises. It therefore builds up only on a core that rejects writes more
 /// than three quarters of the time, and ordinary backpressure moves no leaders.
-const STRAIN_DECAY_FACTOR: Nanos = 3;
+const SHORTAGE_DECAY_FACTOR: Nanos = 3;
 const HOLD_NS: Nanos = 10 * SECOND;
 
 /// How well a core can do a leader's work, from best to worst. The numbers are part of the protocol.
@@ -48,7 +48,7 @@ pub enum CoreHealth {
 pub(crate) struct HealthSampler {
     /// The most recent sample.
     latest: CoreHealth,
-    strain_ns: Nanos,
+    shortage_ns: Nanos,
     announced: CoreHealth,
     announced_until: Nanos,
 }
@@ -57,12 +57,12 @@ impl HealthSampler {
     /// Records the current health, which is assumed to have lasted for one heartbeat interval.
     pub(crate) fn sample(&mut self, now: Nanos, interval_ns: Nanos, latest: CoreHealth) {
         self.latest = latest;
-        self.strain_ns = match latest {
-            CoreHealth::Fit => self.strain_ns.saturating_sub(STRAIN_DECAY_FACTOR * interval_ns),
-            _ => (self.strain_ns + interval_ns.min(ANNOUNCE_NS)).min(STRAIN_NS_MAX),
+        self.shortage_ns = match latest {
+            CoreHealth::Fit => self.shortage_ns.saturating_sub(SHORTAGE_DECAY_FACTOR * interval_ns),
+            _ => (self.shortage_ns + interval_ns.min(ANNOUNCE_NS)).min(SHORTAGE_NS_MAX),
         };
 
-        let lasting = if self.strain_ns >= ANNOUNCE_NS { latest } else { CoreHealth::Fit };
+        let lasting = if self.shortage_ns >= ANNOUNCE_NS { latest } else { CoreHealth::Fit };
         // Worse health is announced immediately. Better health is announced only after the hold time.
         if lasting >= self.announced || now >= self.announced_until {
             self.announced = lasting;
@@ -76,7 +76,7 @@ impl HealthSampler {
 
     /// Returns the current shortage if it has lasted so long that healthier cores should take over.
     pub(crate) fn lasting_shortage(&self) -> Option<CoreHealth> {
-        let is_lasting = self.latest > CoreHealth::Fit && self.strain_ns >= SHED_NS;
+        let is_lasting = self.latest > CoreHealth::Fit && self.shortage_ns >= SHED_NS;
         is_lasting.then_some(self.latest)
     }
 }

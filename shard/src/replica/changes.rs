@@ -161,7 +161,7 @@ impl Replica {
         let tenure = serves_polls.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
             if let Some(polls) = self.work.polls.take() {
-                polls.send_all_back(outbox);
+                polls.end_all(outbox);
             }
             let version = self.version();
             self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure, version).into());

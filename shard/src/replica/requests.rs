@@ -289,7 +289,7 @@ impl Replica {
             return served.err().map(Answer::Refused);
         }
 
-        let PendingRead { id, kind: reading, .. } = if self.has_transactions() {
+        let PendingRead { id, kind, .. } = if self.has_transactions() {
             match self.with_participant(now, outbox, |participant, cx| participant.admit_read(read, cx)) {
                 Ok(Some(read)) => read,
                 // The read waits for a lock, and the participant has taken it over.
@@ -300,7 +300,7 @@ impl Replica {
             read
         };
 
-        let answer = match reading {
+        let answer = match kind {
             ReadKind::Leader(request) => {
                 let served = self.serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox);
                 return served.err().map(Answer::Refused);

@@ -188,7 +188,7 @@ impl Replica {
     }
 
     /// Whether something is in progress that must be checked at every heartbeat.
-    pub(crate) fn needs_watching(&self) -> bool {
+    pub(crate) fn needs_heartbeat_check(&self) -> bool {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
             || self.work.awaits_first_snapshot

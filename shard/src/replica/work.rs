@@ -130,7 +130,7 @@ impl Part for PendingWork {
             corrupt_members,
             leadership_transfer,
             requested_change,
-            current_move: moving,
+            current_move,
             split_order,
             splitting,
             merge,
@@ -153,7 +153,7 @@ impl Part for PendingWork {
             && corrupt_members.is_empty()
             && leadership_transfer.is_none()
             && requested_change.is_none()
-            && moving.is_none()
+            && current_move.is_none()
             && split_order.is_none()
             && splitting.is_none()
             && !merge.is_in_progress()

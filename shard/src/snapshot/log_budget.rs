@@ -34,7 +34,7 @@ pub(crate) struct LogBudget {
     bytes: usize,
     /// The bytes that the core may use beyond its own share.
     pub(crate) borrowed: usize,
-    is_pressed: bool,
+    is_under_pressure: bool,
     is_full: bool,
     refuses_appends: bool,
 }
@@ -79,18 +79,18 @@ impl LogBudget {
             self.bytes >= threshold
         };
         self.is_full = is_above(self.is_full, max);
-        self.is_pressed = is_above(self.is_pressed, max / 2);
-        table.set_pressed(self.is_pressed);
+        self.is_under_pressure = is_above(self.is_under_pressure, max / 2);
+        table.set_pressed(self.is_under_pressure);
     }
 
     /// If memory is short, frees it down to three eighths of the budget. That takes O(shards of this core).
-    pub(crate) fn relieve(
+    pub(crate) fn reclaim_memory(
         &mut self,
         schedule: &mut SnapshotSchedule,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
-        if !self.is_pressed && !self.refuses_appends {
+        if !self.is_under_pressure && !self.refuses_appends {
             return;
         }
 

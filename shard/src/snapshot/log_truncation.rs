@@ -41,9 +41,9 @@ const BUSY_BYTES: usize = 128 << 10;
 /// be saved before it ever became busy.
 const BUSY_DIVISOR: usize = 32;
 /// When all logs in memory exceed this size, every shard that is written counts as busy.
-const CROWDED_BYTES: usize = 4 << 20;
+const HIGH_USAGE_BYTES: usize = 4 << 20;
 /// That threshold is at most the core's log budget divided by this.
-const CROWDED_DIVISOR: usize = 4;
+const HIGH_USAGE_DIVISOR: usize = 4;
 /// The most shards that one pass copies forward. At one pass every 20 ms, ten thousand cold shards take less than a
 /// second.
 const RESETS_PER_PASS: usize = 256;
@@ -163,10 +163,11 @@ impl LogBudget {
     /// large.
     #[inline]
     fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
-        let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_DIVISOR);
+        let is_usage_high =
+            self.bytes() > HIGH_USAGE_BYTES.min(config.core_log_bytes_max / HIGH_USAGE_DIVISOR);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
         let busy_bytes = BUSY_BYTES.min(ShardConfig::flush_bytes_min(config.flush_log_bytes) / BUSY_DIVISOR);
-        let kept_bytes = if is_crowded || has_dropped { 0 } else { busy_bytes };
+        let kept_bytes = if is_usage_high || has_dropped { 0 } else { busy_bytes };
         replica.save.unsaved_bytes > kept_bytes
     }
 }

@@ -36,7 +36,7 @@ pub struct Half {
     pub(super) parent: ShardId,
     pub(super) state: SavedState,
     /// The parent's leader is on this node, so the child should be led here, too.
-    pub(super) is_heir: bool,
+    pub(super) inherits_leadership: bool,
 }
 
 impl Half {
@@ -79,7 +79,7 @@ impl Splits {
         }
         if_planted!(Planted::VersionsBeginAnew => state.mark = crate::replica::FOUNDED_AT);
         if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
-        Some((state, if child.is_heir { EARLY_CAMPAIGNS_MAX } else { 0 }))
+        Some((state, if child.inherits_leadership { EARLY_CAMPAIGNS_MAX } else { 0 }))
     }
 
     /// The spare half of a replica without a state.
@@ -109,7 +109,11 @@ impl Splits {
         if let Some(spare) = self.spares.get_mut(&replica.shard) {
             spare.rescued.insert(rescued_shard);
         }
-        self.events.push(SplitEvent::Half(Box::new(Half { parent: replica.shard, state, is_heir: true })));
+        self.events.push(SplitEvent::Half(Box::new(Half {
+            parent: replica.shard,
+            state,
+            inherits_leadership: true,
+        })));
     }
 
     /// Whether the shard's voter must stay because of shards that were rescued from its spare half. Destroying it

@@ -103,7 +103,7 @@ impl Splits {
             let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);
             children.push(state.descriptor.shard);
             replica.work.splitting = Some(Box::new(Splitting { children, before }));
-            let child = Half { parent: replica.shard, state, is_heir: replica.raft.is_leader() };
+            let child = Half { parent: replica.shard, state, inherits_leadership: replica.raft.is_leader() };
             self.events.push(SplitEvent::Half(Box::new(child)));
         }
         Some(())

@@ -142,7 +142,7 @@ impl LeaderLocks {
     pub(super) fn on_left(&mut self, ticket: Ticket, cx: &mut ReplicaContext<'_>) {
         self.leave(ticket);
         self.claims.on_left(cx.now, ticket);
-        self.send_back(self.waiting.with_ticket(ticket).collect(), cx);
+        self.ask_to_resend(self.waiting.with_ticket(ticket).collect(), cx);
     }
 
     /// Counts a read that is about to wait. If the core has no room for it, the highest ticket is rejected. That may be
@@ -441,7 +441,7 @@ impl LeaderLocks {
             // The calls directly behind an expired one may have been sent back as probes, in which case the queue
             // continues behind them.
             let silent = Vec::from_iter(expired.iter().copied().chain(self.claims.probed()));
-            self.send_back(self.waiting.queued_behind(&silent, PROBES_MAX * expired.len()), cx);
+            self.ask_to_resend(self.waiting.queued_behind(&silent, PROBES_MAX * expired.len()), cx);
         }
         for ticket in expired {
             self.waiting.free(Blocker::Claim(ticket));
@@ -450,11 +450,11 @@ impl LeaderLocks {
         // Unanswered probes count as the front, so that a client that is merely slow isn't given more work.
         let front = self.waiting.with_tickets().take(PROBES_MAX.saturating_sub(self.claims.probed().len()));
         let due = front.filter(|(ticket, _)| self.claims.needs_renewal(cx.now, *ticket));
-        self.send_back(due.map(|(_, id)| id).collect(), cx);
+        self.ask_to_resend(due.map(|(_, id)| id).collect(), cx);
     }
 
     /// Asks the callers to repeat these waiting reads.
-    fn send_back(&mut self, ids: Vec<RequestId>, cx: &mut ReplicaContext<'_>) {
+    fn ask_to_resend(&mut self, ids: Vec<RequestId>, cx: &mut ReplicaContext<'_>) {
         for id in ids {
             if let Some(ticket) = self.waiting.take(id).and_then(|read| read.ticket()) {
                 self.claims.on_probed(ticket);

@@ -2,6 +2,7 @@
 
 mod ages;
 mod allocator;
+mod apply_stalls;
 mod cluster;
 mod connectivity;
 mod decoders;
@@ -26,7 +27,6 @@ mod sessions;
 mod shard_map;
 mod shared_buffers;
 mod staging;
-mod standstill;
 mod support;
 
 use bytes::Bytes;

@@ -3,10 +3,10 @@
 mod backups;
 mod contention;
 mod costs;
-mod endings;
 mod kills;
 mod layers;
 mod mutations;
+mod outcomes;
 mod reading;
 mod restores;
 mod stuck_locks;

@@ -290,7 +290,7 @@ impl Hello {
     ///
     /// # Errors
     /// The sender has reached the wrong cluster or the wrong node.
-    pub fn check_meant_for(&self, own: &Self) -> Result<(), HelloRejection> {
+    pub fn check_target(&self, own: &Self) -> Result<(), HelloRejection> {
         let are_origins_known = self.origin != 0 && own.origin != 0;
         let mut is_other_cluster = are_origins_known && self.origin != own.origin;
         if_planted!(Bug::OriginNotChecked if is_other_cluster => is_other_cluster = false);
@@ -325,7 +325,7 @@ impl Hello {
     }
 
     /// Whether the dialer ends the handshake with a reply of its own.
-    pub fn has_last_word(&self, other: &Self) -> bool {
+    pub fn sends_final_verdict(&self, other: &Self) -> bool {
         self.start != 0 && other.start != 0
     }
 

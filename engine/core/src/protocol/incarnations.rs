@@ -145,7 +145,7 @@ impl PeerIncarnations {
 
         let Some(before) = self.peers.get(&node) else { return Ok(()) };
         if before.store != store {
-            return Err(other_store(node));
+            return Err(other_directory_rejection(node));
         }
         if_planted!(Planted::OlderCopyTaken => return Ok(()));
         let is_other_start = before.start != 0 && peer.start != 0 && before.start != peer.start;
@@ -156,7 +156,7 @@ impl PeerIncarnations {
         // Finally check this node itself: the peer must not know of a start that this directory has never seen.
         let remembers_all_starts = self.starts.len() < STARTS_MAX;
         if peer.known != 0 && remembers_all_starts && !self.knows(peer.known) {
-            return Err(own_copy(own.node));
+            return Err(own_copy_rejection(own.node));
         }
         Ok(())
     }
@@ -204,7 +204,7 @@ impl PeerIncarnations {
     /// The objection with which the node `own` reports that it is an older copy.
     pub fn older_copy_rejection(&self, own: NodeId) -> HelloRejection {
         if self.is_certain || !self.is_older_copy {
-            return own_copy(own);
+            return own_copy_rejection(own);
         }
         let text = format!(
             "an earlier release marked {own} as an older copy, perhaps only due to its address. Start it with \
@@ -291,7 +291,7 @@ pub fn check_against_registry(record: &NodeRecord, peer: &Hello) -> Result<(), H
         return Err((RefusalCode::UnknownNode, text));
     }
     if record.has_other_store(store_uuid) {
-        return Err(other_store(node));
+        return Err(other_directory_rejection(node));
     }
     if record.has_later_boot_epoch(store_uuid, boot_epoch) {
         return Err(older_copy(RefusalCode::OlderCopy, node));
@@ -299,7 +299,7 @@ pub fn check_against_registry(record: &NodeRecord, peer: &Hello) -> Result<(), H
     Ok(())
 }
 
-fn other_store(node: NodeId) -> HelloRejection {
+fn other_directory_rejection(node: NodeId) -> HelloRejection {
     let number = node.0;
     let text = format!(
         "{node} has a different data directory and forgot its votes. Restore the old one; if it is lost, run \
@@ -308,7 +308,7 @@ fn other_store(node: NodeId) -> HelloRejection {
     (RefusalCode::OtherStore, text)
 }
 
-fn own_copy(own: NodeId) -> HelloRejection {
+fn own_copy_rejection(own: NodeId) -> HelloRejection {
     older_copy(RefusalCode::OwnOlderCopy, own)
 }
 

@@ -50,7 +50,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Shard ids are allocated sequentially. Shards from 2^24 on have no cell, and are always read through their cores.
-const SHELVES: usize = 24;
+const BUCKETS: usize = 24;
 
 /// Permission to read one shard linearizably, within one term and one range epoch.
 struct Grant {
@@ -163,7 +163,7 @@ struct Cell {
 pub struct ReadCells {
     /// A lock-free growable array. Shelf n holds the cells of the shards from 2^n up to 2^(n+1). It is allocated
     /// for the first of them, and never moves.
-    shelves: [OnceLock<Box<[Cell]>>; SHELVES],
+    buckets: [OnceLock<Box<[Cell]>>; BUCKETS],
     /// See [`ReadCells::keep_unread_views`].
     unread_max: AtomicU8,
     /// Maps keys to shards.
@@ -182,7 +182,7 @@ impl ReadCells {
     /// `seed`.
     pub fn new(node: NodeId, seed: u64, shards: &[Descriptor]) -> Arc<Self> {
         let cells = Self {
-            shelves: Default::default(),
+            buckets: Default::default(),
             unread_max: AtomicU8::new(1),
             routing_table: RoutingTable::new(shards),
             views: HeldViews::new(node, seed),
@@ -294,13 +294,13 @@ impl ReadCells {
     }
 
     fn cell(&self, shard: ShardId) -> Option<&Cell> {
-        let shelf = shard.0.checked_ilog2()?;
-        self.shelves.get(shelf as usize)?.get()?.get(shard.0 as usize - (1 << shelf))
+        let bucket = shard.0.checked_ilog2()?;
+        self.buckets.get(bucket as usize)?.get()?.get(shard.0 as usize - (1 << bucket))
     }
 
     fn cell_or_new(&self, shard: ShardId) -> Option<&Cell> {
-        let shelf = shard.0.checked_ilog2()? as usize;
-        self.shelves.get(shelf)?.get_or_init(|| (0..1 << shelf).map(|_| Cell::default()).collect());
+        let bucket = shard.0.checked_ilog2()? as usize;
+        self.buckets.get(bucket)?.get_or_init(|| (0..1 << bucket).map(|_| Cell::default()).collect());
         self.cell(shard)
     }
 

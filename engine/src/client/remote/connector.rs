@@ -361,9 +361,9 @@ impl Connector {
     }
 }
 
-fn tune(changes: &[(&str, &str)], is_trial: bool) -> ControlRequest {
+fn tune(changes: &[(&str, &str)], is_dry_run: bool) -> ControlRequest {
     let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
-    ControlRequest::Tune(Tune { changes, is_dry_run: is_trial })
+    ControlRequest::Tune(Tune { changes, is_dry_run })
 }
 
 fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {

@@ -68,11 +68,11 @@ impl Connector {
         mut on_progress: impl FnMut(&RecoveryPlan),
     ) -> Result<RecoveryPlan, ClusterError> {
         let (mut run, mut left) = RecoveryRun::begin(self, endpoints, options)?;
-        let mut carries_out = None;
+        let mut plan_to_execute = None;
         let mut progressed_at = clock::now();
         let mut why = String::new();
         while !left.is_empty() || left.is_begun {
-            let surveys = run.survey_all(carries_out.take())?;
+            let surveys = run.survey_all(plan_to_execute.take())?;
             let before = std::mem::replace(&mut left, run.recoverer.assess(&surveys).map_err(rejected)?);
             on_progress(&left);
             if before.shards != left.shards {
@@ -89,7 +89,7 @@ impl Connector {
                         run.ask(address, &request).map_err(unreachable_survivor(node))?;
                     }
                 }
-                RecoveryStep::Execute(number) => carries_out = Some(number),
+                RecoveryStep::Execute(number) => plan_to_execute = Some(number),
                 RecoveryStep::Wait(reason) => {
                     why = reason;
                     sleep(SURVEY_AGAIN_AFTER);
@@ -176,9 +176,12 @@ impl<'a> RecoveryRun<'a> {
     }
 
     /// Surveys the known survivors, and then any others that they know of.
-    fn survey_all(&mut self, carries_out: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
-        let known =
-            self.survivors.clone().into_iter().map(|(node, address)| self.survey(node, address, carries_out));
+    fn survey_all(&mut self, plan_to_execute: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
+        let known = self
+            .survivors
+            .clone()
+            .into_iter()
+            .map(|(node, address)| self.survey(node, address, plan_to_execute));
         let mut surveys = known.collect::<Result<Vec<_>, _>>()?;
         while let Some((node, addresses)) = self.recoverer.unsurveyed(&surveys).pop_first() {
             let mut survey = Err(mismatched_response());
@@ -194,14 +197,14 @@ impl<'a> RecoveryRun<'a> {
         &mut self,
         node: u64,
         address: String,
-        carries_out: Option<u64>,
+        plan_to_execute: Option<u64>,
     ) -> Result<Survey, ClusterError> {
-        let round = clock::random();
+        let survey_id = clock::random();
         let mut replicas = Vec::new();
         loop {
             let request = RecoveryRequest::Survey(SurveyPage {
-                survey_id: round,
-                plan_to_execute: carries_out,
+                survey_id,
+                plan_to_execute,
                 skipped: replicas.len() as u64,
             });
             let RecoveryReply::Survey(mut page, is_last) =

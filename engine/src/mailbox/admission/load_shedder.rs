@@ -29,7 +29,7 @@ const WORKER_LIMIT_MULTIPLE: u64 = 5;
 /// The window over which the core's throughput is measured.
 const WINDOW_NS: Nanos = 100 * MS;
 /// The core counts as overloaded while more than one write is rejected per this many completed writes.
-const ANSWERS_PER_REFUSAL: u64 = 16;
+const WRITES_PER_REJECTION: u64 = 16;
 /// Shedding stops this long after the overload has ended.
 const COOLDOWN_NS: Nanos = 1_000 * MS;
 
@@ -38,19 +38,19 @@ pub struct LoadShedder {
     /// The number of writes that may still be admitted before the core's next turn.
     room: AtomicI64,
     /// The number of writes rejected since the core's last turn.
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl LoadShedder {
     pub(in crate::mailbox) fn new() -> Self {
-        Self { room: AtomicI64::new(UNLIMITED), refused: AtomicU64::new(0) }
+        Self { room: AtomicI64::new(UNLIMITED), rejected: AtomicU64::new(0) }
     }
 
     /// Whether a write must be rejected now. If so, the rejection is counted.
     pub fn refuses(&self) -> bool {
         let refuses = self.room.load(Relaxed) <= 0;
         if refuses {
-            self.refused.fetch_add(1, Relaxed);
+            self.rejected.fetch_add(1, Relaxed);
         }
         refuses
     }
@@ -89,7 +89,7 @@ pub struct AdmissionController {
     shed_until: Nanos,
     window_began: Nanos,
     written: u64,
-    refused: u64,
+    rejected: u64,
     /// The number of writes that may be queued during an overload.
     limit: u64,
 }
@@ -144,9 +144,9 @@ impl AdmissionController {
         in_mailbox: usize,
         in_backlog: usize,
     ) -> u64 {
-        let refused =
-            if load_shedder.refused.load(Relaxed) > 0 { load_shedder.refused.swap(0, Relaxed) } else { 0 };
-        self.refused += refused;
+        let rejected =
+            if load_shedder.rejected.load(Relaxed) > 0 { load_shedder.rejected.swap(0, Relaxed) } else { 0 };
+        self.rejected += rejected;
 
         let window = now - self.window_began;
         if window >= WINDOW_NS {
@@ -154,7 +154,7 @@ impl AdmissionController {
             // By Little's law, the queue limit is throughput times target latency. It decays slowly, so that one
             // slow window does not shrink the batches of the following ones.
             self.limit = (self.written.saturating_mul(delay) / window).max(self.limit / 8 * 7);
-            if self.refused * ANSWERS_PER_REFUSAL > self.written {
+            if self.rejected * WRITES_PER_REJECTION > self.written {
                 self.shed_until = now + COOLDOWN_NS;
             }
             if self.written == 0 {
@@ -163,7 +163,7 @@ impl AdmissionController {
             }
             self.window_began = now;
             self.written = 0;
-            self.refused = 0;
+            self.rejected = 0;
         }
 
         let queued = self.arrived - self.passed + in_mailbox as u64;
@@ -172,7 +172,7 @@ impl AdmissionController {
         if load_shedder.room.load(Relaxed) != room {
             load_shedder.room.store(room, Relaxed);
         }
-        refused
+        rejected
     }
 }
 
@@ -215,9 +215,9 @@ mod tests {
 
         /// Offers writes at a constant rate for `ms` milliseconds.
         fn run(&mut self, ms: usize, offered_per_ms: usize) -> Totals {
-            let mut done = 0;
-            let mut refused = 0;
-            let mut slowest = 0;
+            let mut completed = 0;
+            let mut rejected = 0;
+            let mut latency_max_ns = 0;
             for _ in 0..ms {
                 for _ in 0..offered_per_ms {
                     if !self.load_shedder.enter() {
@@ -233,12 +233,12 @@ mod tests {
                 let ready = self.queue.partition_point(|arrival| arrival.at + self.floor_ns <= self.now);
                 for arrival in self.queue.drain(..ready.min(CAPACITY)) {
                     self.controller.on_written(self.now, arrival);
-                    done += 1;
-                    slowest = slowest.max(self.now - arrival.at);
+                    completed += 1;
+                    latency_max_ns = latency_max_ns.max(self.now - arrival.at);
                 }
-                refused += self.controller.adjust(&self.load_shedder, self.now, 0, 0);
+                rejected += self.controller.adjust(&self.load_shedder, self.now, 0, 0);
             }
-            Totals { completed: done, rejected: refused, latency_max_ns: slowest }
+            Totals { completed, rejected, latency_max_ns }
         }
     }
 
@@ -247,9 +247,12 @@ mod tests {
         for floor_ns in [MS, 50 * MS] {
             let mut core = Core::new(floor_ns);
             core.run(2_000, 10 * CAPACITY);
-            let Totals { completed: done, latency_max_ns: slowest, .. } = core.run(3_000, 10 * CAPACITY);
-            assert_eq!(done, 3_000 * CAPACITY, "with writes of {floor_ns} ns");
-            assert!(slowest <= TARGET_LATENCY_NS.max(FASTEST_WRITE_MULTIPLE * floor_ns), "{slowest} ns");
+            let Totals { completed, latency_max_ns, .. } = core.run(3_000, 10 * CAPACITY);
+            assert_eq!(completed, 3_000 * CAPACITY, "with writes of {floor_ns} ns");
+            assert!(
+                latency_max_ns <= TARGET_LATENCY_NS.max(FASTEST_WRITE_MULTIPLE * floor_ns),
+                "{latency_max_ns} ns"
+            );
         }
     }
 

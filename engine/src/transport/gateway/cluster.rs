@@ -49,7 +49,7 @@ impl Gateway {
         }
         let Some(frame) = frame() else { return };
         for session in self.all_sessions().iter().filter(|session| numbers.contains(&session.number)) {
-            match session.begin_question() {
+            match session.begin_info_request() {
                 Ok(()) => session.reply(Some(frame.clone())),
                 Err(_) => session.close(),
             }

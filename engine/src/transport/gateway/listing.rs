@@ -20,7 +20,7 @@ const MEMBERS_BYTES_MAX: usize = 256 << 10;
 impl ClientContext {
     /// Handles a lookup. Anything that is slow or may block runs on a pool thread.
     pub(super) fn on_lookup(&self, lookup: Lookup) -> Result<(), SessionError> {
-        self.session.begin_question()?;
+        self.session.begin_info_request()?;
         let gateway = Arc::clone(&self.gateway);
         let session = Arc::clone(&self.session);
         let queued = match lookup {

@@ -81,32 +81,32 @@ impl ClientContext {
     pub(super) fn on_frame(&mut self, frame: Frame, began: Nanos) -> Result<(), SessionError> {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch, began),
-            Frame::Info(question) => self.on_question(question),
+            Frame::Info(info_request) => self.on_info_request(info_request),
             Frame::Control(message, bytes) => self.on_control(*message, bytes),
         }
     }
 
-    fn on_question(&self, mut question: Info) -> Result<(), SessionError> {
-        if let Info::AskMap { known } = &mut question
+    fn on_info_request(&self, mut info_request: Info) -> Result<(), SessionError> {
+        if let Info::AskMap { known } = &mut info_request
             && !self.protocol.has(Feature::Splits)
         {
             // Always send the shards to an older client, which treats their omission as an error if it has received
             // another map in the meantime.
             *known = 0;
         }
-        self.session.begin_question()?;
-        if let (Info::ForgetStore { .. }, Some(permit)) = (&question, &self.permit)
+        self.session.begin_info_request()?;
+        if let (Info::ForgetStore { .. }, Some(permit)) = (&info_request, &self.permit)
             && let Err(error) = permit.check_admin()
         {
             self.session.reply(encode_info(&Info::Forgotten { refusal: error.to_string() }));
             return Ok(());
         }
-        // Clients use the map as a liveness check, so it must not queue behind questions that wait for a core.
-        let is_quick = matches!(question, Info::AskMap { .. });
+        // Clients use the map as a liveness check, so it must not queue behind requests that wait for a core.
+        let is_quick = matches!(info_request, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.status_threads };
         let gateway = Arc::clone(&self.gateway);
         let session = Arc::clone(&self.session);
-        pool.run(move || match gateway.reply_to(question) {
+        pool.run(move || match gateway.reply_to(info_request) {
             Ok(reply) => {
                 session.reply(reply);
                 let mut sessions = gateway.sessions.lock();
@@ -295,7 +295,7 @@ impl Gateway {
     /// Releases a scan's view. If the node that holds it is unreachable, the view expires eventually.
     fn release(&self, shard: ShardId, range_epoch: u64, view: ViewId) {
         if view.node == self.node {
-            return self.shared.cells.views.let_go(view);
+            return self.shared.cells.views.release_scan_view(view);
         }
         _ = self.send(
             held_views::release(shard, range_epoch, view),

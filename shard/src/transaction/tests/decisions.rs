@@ -18,9 +18,9 @@ impl Leader {
     }
 
     /// A transaction's get, which returns the row's version and value, or `None` if it has to wait.
-    fn get(&mut self, key: &str, takes_decided: bool) -> Option<Vec<(u64, SmallBytes)>> {
+    fn get(&mut self, key: &str, accepts_decided: bool) -> Option<Vec<(u64, SmallBytes)>> {
         let spans = vec![(Span::Key(key.into()), Access::Read)];
-        let reads = Reads { reader: Some(1), spans, accepts_decided: takes_decided, ..Reads::default() };
+        let reads = Reads { reader: Some(1), spans, accepts_decided, ..Reads::default() };
         let LeaderReply::Pages(mut found) = self.send(LeaderRequest::ReadMany(reads.into()))? else {
             panic!("the reply has no pages")
         };

@@ -98,7 +98,7 @@ impl World {
     /// Returns a node's verdict on a hello that it receives.
     fn check_hello(&self, receiver: usize, peer: Hello) -> Result<(), HelloRejection> {
         let own = self.hello_to(receiver, peer.node);
-        peer.check_meant_for(&own)?;
+        peer.check_target(&own)?;
         self.nodes[receiver].identity.incarnations.check_peer(&own, &peer)?;
         let record =
             self.nodes[receiver].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));

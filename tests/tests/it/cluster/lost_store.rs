@@ -37,11 +37,11 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     cluster[3].start();
     for node in [1, 2] {
         // Look for three short phrases rather than the whole sentence, because the log output may break it up.
-        let said = || {
+        let has_logged = || {
             ["a different data directory", "floe evict 3", "floe admit 3"]
                 .map(|part| cluster[node].log().contains(part))
         };
-        await_that("the peers log what to do", || said() == [true; 3]);
+        await_that("the peers log what to do", || has_logged() == [true; 3]);
         let early = ask_to_forget_store(&cluster[node].address, NodeId(3), GUARD).unwrap_err();
         assert!(early.contains("has node 3 as a member of shard"), "{early}");
     }
@@ -118,11 +118,11 @@ fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
     for round in [2, 3] {
         cluster[3].start();
         for node in [1, 2, 3] {
-            let said = || {
+            let has_logged = || {
                 ["n3 runs on an older copy", "floe evict 3", "empty its `dir`", "floe admit 3"]
                     .map(|part| cluster[node].log().contains(part))
             };
-            await_that("each node's log says what to do", || said() == [true; 4]);
+            await_that("each node's log says what to do", || has_logged() == [true; 4]);
         }
         // Clear its log output, to check that it repeats the message at the next start.
         fs::write(cluster[3].log_file(), "").unwrap();
@@ -202,8 +202,8 @@ fn evict_and_admit_work_without_meta_shard_majority() {
     cluster[2].wipe();
     cluster[2].start();
     let evicted = cluster.run(&["evict", "2"]);
-    let said = String::from_utf8_lossy(&evicted.stderr);
-    assert!(evicted.status.success() && said.contains("hasn't recorded the eviction"), "{evicted:?}");
+    let stderr = String::from_utf8_lossy(&evicted.stderr);
+    assert!(evicted.status.success() && stderr.contains("hasn't recorded the eviction"), "{evicted:?}");
     assert!(cluster.stdout_of(&["admit", "2"]).contains("has caught up, and votes"));
     // The shard needs both nodes now.
     cluster[1].start();

@@ -96,8 +96,8 @@ fn rejected_merge_names_oversized_shard_or_pin() {
     client.split_blocking("h").unwrap();
     let bytes = |at: usize| client.explain(client.shards()[at].0).wait().unwrap().bytes;
     await_cluster(&client, |_| bytes(0) < 2 << 20 && bytes(1) >= 2 << 20);
-    let said = rejection("h");
-    assert!(said.contains("the right side") && said.contains("would split again"), "{said}");
+    let message = rejection("h");
+    assert!(message.contains("the right side") && message.contains("would split again"), "{message}");
     assert_eq!(keys(&client), ["h0"]);
 }
 

@@ -198,7 +198,7 @@ fn cursor_survives_restart_and_foreign_or_corrupt_cursor_is_rejected() {
         [(&other, "y", "another cluster"), (&cluster, "z", "another range"), (&cluster, "", "is empty")]
     {
         let all = Vec::from_iter(at.client(1).watch("b"..end).resume(text.parse().unwrap()));
-        assert!(matches!(&all[..], [Err(ReadError::Refused(said))] if said.contains(why)), "{all:?}");
+        assert!(matches!(&all[..], [Err(ReadError::Refused(message))] if message.contains(why)), "{all:?}");
     }
     assert!((0..text.len()).all(|at| [&text[..at], &text[at + 1..]].concat().parse::<Cursor>().is_err()));
 }

@@ -41,9 +41,9 @@ impl<T> WriteThrottle<T> {
         deadline: Nanos,
     ) -> Option<Nanos> {
         // Interpolate linearly between two doublings, so that the rate has no steps.
-        let price = (BYTE_COST_MIN_NS << (write_pressure / PRESSURE_PER_DOUBLING))
+        let byte_cost = (BYTE_COST_MIN_NS << (write_pressure / PRESSURE_PER_DOUBLING))
             * Nanos::from(PRESSURE_PER_DOUBLING + write_pressure % PRESSURE_PER_DOUBLING);
-        let cost = bytes as Nanos * price / Nanos::from(PRESSURE_PER_DOUBLING);
+        let cost = bytes as Nanos * byte_cost / Nanos::from(PRESSURE_PER_DOUBLING);
         self.rate_used_until = (self.rate_used_until.max(now) + cost).min(now + DELAY_MAX_NS);
         let due = self.rate_used_until.min(now.midpoint(deadline));
         debug_assert!(due <= now + DELAY_MAX_NS, "a response at {now} would be delayed until {due}");

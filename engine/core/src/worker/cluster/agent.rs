@@ -202,7 +202,7 @@ impl Agent {
             destroy_if_superseded(shard, cx);
         }
         check_for_splits(cluster_state, &shards, cx);
-        let news = self.news_of(&shards, cx);
+        let news = self.changed_reports(&shards, cx);
         let replicas = cx.multi.replica_count() as u64;
         // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.leaderless.is_empty() {
@@ -219,7 +219,7 @@ impl Agent {
     }
 
     /// Returns reports for those of the shards that have changed since they were last posted.
-    fn news_of(&mut self, shards: &[ShardId], cx: &mut Context) -> Vec<(ShardId, ShardReport)> {
+    fn changed_reports(&mut self, shards: &[ShardId], cx: &mut Context) -> Vec<(ShardId, ShardReport)> {
         let mut news = Vec::new();
         let has_many_changes = self.last_scan.is_some_and(|(_, shards)| shards > SCAN_SLICE_MAX as u64);
         for &shard in shards {
@@ -289,7 +289,8 @@ impl Agent {
         }
         // Hold the news back until the placement driver's term is known, because learning it triggers a full
         // rescan.
-        let shards = if locked.placement_term > 0 { take_news(&mut locked.unreported) } else { Vec::new() };
+        let shards =
+            if locked.placement_term > 0 { take_reports(&mut locked.unreported) } else { Vec::new() };
         self.is_report_full = !shards.is_empty() && !locked.unreported.is_empty();
         let report = Report {
             node_info: locked.node_info.clone(),
@@ -402,7 +403,7 @@ fn check_for_splits(cluster_state: &ClusterState, shards: &[ShardId], cx: &mut C
 }
 
 /// Takes as much news as fits into one report.
-fn take_news(unreported: &mut BTreeMap<ShardId, ShardReport>) -> Vec<(ShardId, ShardReport)> {
+fn take_reports(unreported: &mut BTreeMap<ShardId, ShardReport>) -> Vec<(ShardId, ShardReport)> {
     let mut news = Vec::new();
     let mut bytes = 0;
     while news.len() < SHARDS_MAX
@@ -426,7 +427,7 @@ mod tests {
         let report =
             ShardReport { descriptor, term: Some(1), bytes: 0, is_busy: false, percent: 0, split_at: None };
         let mut unreported = (1..=1024).map(|shard| (ShardId(shard), report.clone())).collect();
-        let news = take_news(&mut unreported);
+        let news = take_reports(&mut unreported);
         assert!(
             (1..crate::protocol::codec::FRAME_BYTES_MAX).contains(&(news.len() * report.descriptor.len()))
         );

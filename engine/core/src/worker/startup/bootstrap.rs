@@ -271,8 +271,8 @@ pub(crate) fn create_initial_replicas(
         return;
     }
     let me = config.me;
-    let is_mine = |shard: ShardId| shard.core(config.cores) == me.core && !is_known(shard);
-    for descriptor in config.bootstrap.iter().filter(|descriptor| is_mine(descriptor.shard)) {
+    let is_local = |shard: ShardId| shard.core(config.cores) == me.core && !is_known(shard);
+    for descriptor in config.bootstrap.iter().filter(|descriptor| is_local(descriptor.shard)) {
         if descriptor.replica_on(me.node).is_some() {
             multi.bootstrap(now, descriptor.clone(), (config.machines)(descriptor.shard));
             config.metrics.change_leaders().insert(descriptor.shard, None);

@@ -81,8 +81,8 @@ fn value(row: i64) -> String {
 fn check_watches_and_expiry(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
     if version < ClusterVersion::V0_4 {
         for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
-            let said = cluster.stderr_of_failure(command);
-            assert!(said.contains("`floe upgrade finish`"), "{said}");
+            let message = cluster.stderr_of_failure(command);
+            assert!(message.contains("`floe upgrade finish`"), "{message}");
         }
         return;
     }
