@@ -97,7 +97,7 @@ impl CheckpointHolders {
             }
             Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
             Err(Reply::Refused(Refusal::NotLeader { .. } | Refusal::DeadlinePassed)) => {
-                "the node doesn't answer".into()
+                "the node does not respond".into()
             }
             Err(failure) => match read_failure(failure) {
                 error if error.is_retryable() => error.to_string(),

@@ -34,7 +34,7 @@ pub(crate) enum CaFileError {
     WrongIssuer { issuer: String, signer: String },
     #[error(
         "has two CAs named \"{issuer}\" and a list of revoked certificates under that name. A list is found by name, \
-         so all certificates of the other CA would be refused: give the new CA a name of its own"
+         so all certificates of the other CA would be rejected: give the new CA a name of its own"
     )]
     AmbiguousIssuer { issuer: String },
     #[error(

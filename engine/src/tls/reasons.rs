@@ -23,7 +23,7 @@ pub(super) fn of_connection(error: &Error) -> TlsError {
                 }
                 other => return TlsError(format!("the other end has ended the connection ({other:?})")),
             };
-            format!("this end's certificate is refused, because it {why}")
+            format!("this end's certificate is rejected, because it {why}")
         }
         other => other.to_string(),
     })

@@ -197,14 +197,14 @@ enum HandshakeError {
     #[error(transparent)]
     Permit(#[from] PermitError),
     /// This node has rejected the hello, and has sent `text` as the reason.
-    #[error("{node} core {core} ({kind:?}) refused: {text}")]
+    #[error("{node} core {core} ({kind:?}) was rejected: {text}")]
     Rejected { node: NodeId, core: u16, kind: HelloKind, text: String },
     #[error("reading the final handshake message: {0}")]
     NoFinalVerdict(ChannelError),
     #[error("the final handshake message of {0} is not a verdict")]
     InvalidFinalVerdict(NodeId),
     /// The dialer has rejected this node's hello in its last word.
-    #[error("{node} core {core} refuses ({code:?}): {text}")]
+    #[error("{node} core {core} has rejected this node ({code:?}): {text}")]
     RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
     #[error("{0} knows of a start that this node doesn't")]
     UnknownStart(NodeId),

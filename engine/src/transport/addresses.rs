@@ -44,7 +44,7 @@ pub(super) fn try_all<T: Send + 'static>(
 }
 
 /// Ranks errors by how informative they are. A rejection by the intended node beats one by the wrong node, which
-/// beats no answer.
+/// beats no response.
 fn informativeness(error: &DialError) -> u8 {
     use RefusalCode::{OwnNode, WrongCluster, WrongTarget};
     match error {

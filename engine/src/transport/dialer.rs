@@ -68,7 +68,7 @@ pub enum DialError {
     #[error("{0}: {1}")]
     Io(&'static str, io::Error),
     /// The other end rejected the connection, for the given reason.
-    #[error("refused ({0:?}): {1}")]
+    #[error("rejected ({0:?}): {1}")]
     Refused(RefusalCode, String),
     /// The other end is not the expected node, or its reply is not acceptable.
     #[error("{0}")]
@@ -126,7 +126,7 @@ impl DialSetup {
     fn check(&self, own: &Hello, hello: &Hello) -> Result<(), HelloRejection> {
         let wrong = |text: String| Err((RefusalCode::WrongTarget, text));
         if hello.node != self.peer {
-            return wrong(format!("{} answers at this address: check `members`", hello.node));
+            return wrong(format!("{} responds at this address: check `members`", hello.node));
         }
         if hello.cluster != own.cluster {
             return wrong(format!("{} belongs to cluster {}", hello.node, cluster_text(hello.cluster)));
@@ -134,7 +134,7 @@ impl DialSetup {
         hello.check_target(own)?;
         if hello.core != own.target_core || hello.target_core != own.core {
             return wrong(format!(
-                "core {} answers core {}, but another one was asked",
+                "core {} has responded to core {}, but another pair of cores was dialed",
                 hello.core, hello.target_core
             ));
         }
@@ -192,7 +192,7 @@ fn exchange_hellos(
 fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
     channel.write(part).map_err(DialError::during("sending a hello"))?;
     let bytes =
-        channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the answer to a hello"))?;
+        channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the response to a hello"))?;
     HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))
 }
 
@@ -208,7 +208,7 @@ fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Opt
     match handshake {
         Ok(Certificate { holder: holder @ Holder::Node(_), .. }) => Ok((channel, Some(holder))),
         Ok(Certificate { holder, .. }) => {
-            Err(DialError::Tls(format!("{holder} answers there, which is not a node")))
+            Err(DialError::Tls(format!("{holder} responds there, which is not a node")))
         }
         Err(ChannelError::NoTls) if !keyring.is_required() => Ok((open(address)?, None)),
         Err(ChannelError::Io(error)) if !keyring.is_required() && is_closed(&error) => {
@@ -247,7 +247,7 @@ mod tests {
             "{last_warning:?}"
         );
         assert_eq!(failure_log.add(&refused(), begun + 2 * WARN_AFTER), None, "a warning is not repeated");
-        let wrong = DialError::Wrong("n7 answers at this address".into());
+        let wrong = DialError::Wrong("n7 responds at this address".into());
         assert!(FailureLog::default().add(&wrong, begun).is_some(), "a wrong node is reported at once");
     }
 }

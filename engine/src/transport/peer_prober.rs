@@ -63,7 +63,12 @@ fn run(
                 // The peer knows this node, and will connect.
                 Err(DialError::Refused(RefusalCode::WrongDirection, _)) => {}
                 Err(DialError::Refused(code, text)) => {
-                    tracing::warn!(peer = peer.0, address, reason = text, "this peer refuses to connect");
+                    tracing::warn!(
+                        peer = peer.0,
+                        address,
+                        reason = text,
+                        "this peer rejects connections from this node"
+                    );
                     stores.refused(*peer, code, &text);
                 }
                 Err(error @ DialError::Tls(_)) => {

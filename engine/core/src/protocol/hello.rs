@@ -304,7 +304,7 @@ impl Hello {
         let names_target = self.target != NodeId(0);
         if names_target && self.target != own.node {
             if_planted!(Bug::IdentityByAddress => return Ok(()));
-            let text = format!("{} answers at this address instead of {}", own.node, self.target);
+            let text = format!("{} responds at this address instead of {}", own.node, self.target);
             return Err((RefusalCode::WrongTarget, text));
         }
         Ok(())

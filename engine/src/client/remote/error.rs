@@ -36,7 +36,7 @@ pub(crate) enum LinkError {
     WrongOrigin { node: u64, origin: u128 },
     #[error("node {0} doesn't know its cluster yet")]
     OriginUnknown(u64),
-    #[error("node {0} answers at its address")]
+    #[error("node {0} responds at its address")]
     WrongNode(u64),
     #[error("{}", lost_node_message(*.0))]
     Lost(NodeId),
@@ -44,7 +44,7 @@ pub(crate) enum LinkError {
     // A request has failed.
     #[error("the request is too long")]
     RequestTooLong,
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     #[error("the node's response does not match the request")]
     UnexpectedResponse,
@@ -66,7 +66,7 @@ pub(crate) enum LinkError {
     // The client has closed the connection.
     #[error("the node stops")]
     Stopping,
-    #[error("the node doesn't answer")]
+    #[error("the node does not respond")]
     Silent,
     #[error("the node has left the cluster")]
     Left,
@@ -98,7 +98,7 @@ pub enum ConnectError {
     #[error("no endpoints: name at least one node's address, as 127.0.0.1:7401")]
     NoEndpoints,
     /// None of the endpoints responded as a Floe node.
-    #[error("no node answers at {}; {}", listed(.0), advice(.0))]
+    #[error("no node responds at {}; {}", listed(.0), advice(.0))]
     NoNode(
         /// Each endpoint, and the reason why it failed.
         Vec<(String, String)>,

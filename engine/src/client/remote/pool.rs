@@ -325,7 +325,7 @@ impl Pool {
     /// Each address, with the reason why it has no connection.
     pub(super) fn failures(&self) -> Vec<(String, String)> {
         let reason = |link: &Link| {
-            link.failure.as_ref().map_or_else(|| "no answer in time".into(), LinkError::to_string)
+            link.failure.as_ref().map_or_else(|| "no response in time".into(), LinkError::to_string)
         };
         self.links.iter().map(|link| (link.address.clone(), reason(link))).collect()
     }

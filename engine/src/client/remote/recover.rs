@@ -116,9 +116,9 @@ fn rejected(error: RecoveryError) -> ClusterError {
 
 fn unreachable_survivor(node: u64) -> impl Fn(ClusterError) -> ClusterError {
     move |error| match error {
-        ClusterError::Unanswered(why) => {
-            ClusterError::Refused(format!("node {node} doesn't answer: start it, or name it as lost. {why}"))
-        }
+        ClusterError::Unanswered(why) => ClusterError::Refused(format!(
+            "node {node} does not respond: start it, or name it as lost. {why}"
+        )),
         error => error,
     }
 }
@@ -141,7 +141,7 @@ impl<'a> RecoveryRun<'a> {
             connector.connect_blocking(address, PROBE_TIMEOUT).map(|conversation| conversation.hello.node.0)
         };
         let still_running = |node, address: &str| {
-            refused(format!("node {node} answers at {address}: a lost node must be off"))
+            refused(format!("node {node} responds at {address}: a lost node must be off"))
         };
 
         for address in endpoints.iter().map(AsRef::as_ref) {
@@ -154,7 +154,7 @@ impl<'a> RecoveryRun<'a> {
 
         let surveys = run.survey_all(None)?;
         let members =
-            &surveys.first().ok_or_else(|| refused(format!("no survivor answers: {failure}")))?.members;
+            &surveys.first().ok_or_else(|| refused(format!("no survivor responds: {failure}")))?.members;
         // A lost node that is still running could keep accepting writes, so probe the addresses that the survivors
         // know too.
         if let Some((node, address)) = members

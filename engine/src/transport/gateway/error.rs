@@ -29,7 +29,7 @@ pub(super) enum ForgetError {
     /// The placement driver has rejected the eviction, for this reason.
     #[error("{0}")]
     Rejected(String),
-    #[error("the meta shard doesn't answer; it needs a majority of its nodes")]
+    #[error("the meta shard does not respond; it needs a majority of its nodes")]
     MetaShardUnavailable,
     #[error("node {lost} is still a member of some shard, or of the meta shard")]
     NotEvicted { lost: u64 },

@@ -49,7 +49,7 @@ fn wiped_node_joins_with_new_id_at_its_old_address() {
     nodes[3].kill();
     start_at(nodes.add_joining(SETTINGS), &at[2]);
     await_that("node 1 finds another node at the address of node 3", || {
-        nodes[1].log().contains("n4 answers at this address")
+        nodes[1].log().contains("n4 responds at this address")
     });
     client_at(&at[0]).drain(floe::NodeId(3)).wait().unwrap();
     await_cluster(&client_at(&at[0]), |status| status.nodes[2].state == NodeState::Gone);
@@ -64,7 +64,7 @@ fn nodes_keep_working_after_swapping_addresses() {
     nodes.kill(&[2, 3]);
     start_at(&mut nodes[2], &at[2]);
     await_that("node 1 finds another node at the address of node 3", || {
-        nodes[1].log().contains("n2 answers at this address")
+        nodes[1].log().contains("n2 responds at this address")
     });
     start_at(&mut nodes[3], &at[1]);
     for at in at.iter() {
@@ -89,7 +89,7 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
     for _ in 0..4 {
         nodes[4].start();
     }
-    await_that("the copy is refused", || {
+    await_that("the copy is rejected", || {
         ask_notice(&elsewhere, GUARD).unwrap().is_some_and(|notice| notice.text.contains("older copy"))
     });
     nodes[4].kill();

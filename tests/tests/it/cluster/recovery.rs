@@ -154,9 +154,9 @@ fn check_advice_for_nodes_2_and_3(nodes: &Processes) {
     assert!(
         run_on_first(nodes, "recover --lost 2")
             .1
-            .contains("node 3 doesn't answer: start it, or name it as lost")
+            .contains("node 3 does not respond: start it, or name it as lost")
     );
-    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 responds"));
     assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
     let suggests_recovery = |_| {
         std::thread::sleep(Duration::from_secs(1));

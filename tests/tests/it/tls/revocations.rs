@@ -93,7 +93,7 @@ fn revoked_intermediate_is_distrusted_even_if_in_ca_file() {
     shell.run("floe cert revoke --dir root --serial 7");
     for dir in ["team", "desk"] {
         let is_rejected = |got: &Result<_, String>| {
-            got.as_ref().is_err_and(|error| error.contains("certificate is refused"))
+            got.as_ref().is_err_and(|error| error.contains("certificate is rejected"))
         };
         drop(eventually(|| holds(shell.try_run(&put(dir)), is_rejected)));
     }
