@@ -10,4 +10,6 @@ pub mod port;
 pub mod routed_request;
 pub mod routing_table;
 pub mod slot;
+#[cfg(test)]
+pub(crate) mod stub_port;
 pub mod task;

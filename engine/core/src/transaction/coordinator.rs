@@ -316,10 +316,10 @@ mod tests {
     use super::attempt::BUSY_TRIES;
     use super::*;
     use crate::routing::port::BACKGROUND_TIMEOUT_NS;
-    use crate::routing::routing_table::{Position, RoutingTable};
+    use crate::routing::routing_table::RoutingTable;
     use crate::routing::slot::Wait;
+    use crate::routing::stub_port::{StubPort, ready};
     use crate::routing::task::block_on;
-    use crate::transaction::tests::ready;
     use SentStep::{Commit, Prepare};
     use floe_shard::transaction::TransactionStep;
     use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
@@ -340,26 +340,11 @@ mod tests {
         Commit { attempt: u64 },
     }
 
-    impl Port for ScriptedPort {
-        fn now(&self) -> Nanos {
-            0
-        }
-        fn wall_clock(&self) -> u64 {
-            0
-        }
-        fn random(&self) -> u64 {
-            0
-        }
-        fn sleep(&self, _: Nanos) -> Wait {
-            ready(Reply::Done)
-        }
-        fn routing_table(&self) -> &RoutingTable {
+    impl StubPort for ScriptedPort {
+        fn table(&self) -> &RoutingTable {
             &self.table
         }
-        fn look_up(&self, _: Position, _: Nanos) -> Wait {
-            ready(Reply::Done)
-        }
-        fn send(&self, request: Op, _: Nanos) -> Wait {
+        fn respond(&self, request: Op, _: Nanos) -> Wait {
             let Op::Write { command, .. } = request else { return ready(Reply::Done) };
             let mut steps = self.steps.lock();
             steps.push(TransactionStep::decode(split_head(&command).unwrap().1).unwrap());

@@ -2,9 +2,10 @@
 
 use super::{Caller, RECHECKED_ROWS_MAX};
 use crate::op::{Op, Reply};
-use crate::routing::port::{MS, Port};
-use crate::routing::routing_table::{Position, RoutingTable};
-use crate::routing::slot::{Slot, Wait};
+use crate::routing::port::MS;
+use crate::routing::routing_table::RoutingTable;
+use crate::routing::slot::Wait;
+use crate::routing::stub_port::{StubPort, ready};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Pages};
 use floe_shard::{LeaderReply, LeaderRequest, NodeId, QueryResult, ShardId, pre_split};
@@ -36,12 +37,6 @@ impl EmptyShards {
     }
 }
 
-pub(super) fn ready(reply: Reply) -> Wait {
-    let slot = Slot::new();
-    slot.answer(reply);
-    Wait { slot, deadline: 0 }
-}
-
 /// Polls a future to completion. It must not wait for anything other than a port that responds immediately.
 pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
@@ -52,29 +47,17 @@ pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-impl Port for EmptyShards {
-    fn now(&self) -> Nanos {
+impl StubPort for EmptyShards {
+    fn clock(&self) -> Nanos {
         *self.now.lock()
     }
-    fn wall_clock(&self) -> u64 {
-        0
-    }
-    fn random(&self) -> u64 {
-        0
-    }
-    fn sleep(&self, _: Nanos) -> Wait {
-        ready(Reply::Done)
-    }
-    fn routing_table(&self) -> &RoutingTable {
+    fn table(&self) -> &RoutingTable {
         &self.table
     }
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
-        ready(Reply::Done)
-    }
-    fn send(&self, op: Op, _: Nanos) -> Wait {
+    fn respond(&self, op: Op, _: Nanos) -> Wait {
         let Op::Leader(route, request) = op else { panic!("expected a request to a leader, got {op:?}") };
         self.received.lock().push(ReceivedRequest {
-            at: self.now(),
+            at: self.clock(),
             shard: route.shard,
             request: (*request).clone(),
         });
@@ -109,7 +92,7 @@ fn active_transaction_renews_its_lock_in_a_shard_that_it_no_longer_reads() {
     }
     let received = port.received.lock().clone();
     let of_first_shard = received.iter().filter(|request| request.shard == received[0].shard);
-    let times = Vec::from_iter(of_first_shard.map(|request| request.at).chain([port.now()]));
+    let times = Vec::from_iter(of_first_shard.map(|request| request.at).chain([port.clock()]));
     assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 10 * SECOND), "renewed too rarely: {times:?}");
     assert!(times.len() < 12, "renewed too often: {times:?}");
 }

@@ -4,9 +4,10 @@
 use crate::expiry::tasks::Sweep;
 use crate::expiry::{ExpiryTask, Sweeper};
 use crate::op::{Op, Reply};
-use crate::routing::port::{MS, Port};
-use crate::routing::routing_table::{Position, RoutingTable};
+use crate::routing::port::MS;
+use crate::routing::routing_table::RoutingTable;
 use crate::routing::slot::{Slot, Wait};
+use crate::routing::stub_port::{StubPort, ready};
 use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
@@ -41,12 +42,6 @@ struct Shard {
 
 fn key(row: u32) -> Bytes {
     Bytes::copy_from_slice(&row.to_be_bytes())
-}
-
-fn ready(reply: Reply) -> Wait {
-    let slot = Slot::new();
-    slot.answer(reply);
-    Wait { slot, deadline: 0 }
 }
 
 impl State {
@@ -89,26 +84,14 @@ impl State {
     }
 }
 
-impl Port for Shard {
-    fn now(&self) -> Nanos {
+impl StubPort for Shard {
+    fn clock(&self) -> Nanos {
         self.state.lock().now
     }
-    fn wall_clock(&self) -> u64 {
-        0
-    }
-    fn random(&self) -> u64 {
-        0
-    }
-    fn sleep(&self, _: Nanos) -> Wait {
-        ready(Reply::Done)
-    }
-    fn routing_table(&self) -> &RoutingTable {
+    fn table(&self) -> &RoutingTable {
         &self.routing_table
     }
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
-        ready(Reply::Done)
-    }
-    fn send(&self, op: Op, deadline: Nanos) -> Wait {
+    fn respond(&self, op: Op, deadline: Nanos) -> Wait {
         let mut state = self.state.lock();
         match op {
             Op::Write { command, .. } => {

@@ -177,34 +177,20 @@ mod tests {
     use super::*;
     use crate::boot_record::Founding;
     use crate::placement::{Balance, ClusterStateSetup, Policy, Registry};
-    use crate::routing::routing_table::{Position, RoutingTable};
+    use crate::routing::routing_table::RoutingTable;
     use crate::routing::slot::Wait;
-    use crate::transaction::tests::{finish, ready};
+    use crate::routing::stub_port::{StubPort, ready};
+    use crate::transaction::tests::finish;
     use floe_shard::{MEMORY_KIND, NodeId};
 
     /// A placement driver that enables transactions, and then responds to nothing else.
     struct DyingDriver(Registry);
 
-    impl Port for DyingDriver {
-        fn now(&self) -> Nanos {
-            0
-        }
-        fn wall_clock(&self) -> u64 {
-            0
-        }
-        fn random(&self) -> u64 {
-            0
-        }
-        fn sleep(&self, _: Nanos) -> Wait {
-            ready(Reply::Done)
-        }
-        fn routing_table(&self) -> &RoutingTable {
+    impl StubPort for DyingDriver {
+        fn table(&self) -> &RoutingTable {
             unreachable!("the test sends no request to a shard")
         }
-        fn look_up(&self, _: Position, _: Nanos) -> Wait {
-            unreachable!("the test sends no request to a shard")
-        }
-        fn send(&self, op: Op, _: Nanos) -> Wait {
+        fn respond(&self, op: Op, _: Nanos) -> Wait {
             ready(match op {
                 Op::Meta(request) if matches!(*request, MetaRequest::Change(_)) => {
                     Reply::Meta(Ok(MetaReply::Changed(self.0.clone())).into())

@@ -151,12 +151,12 @@ mod tests {
     use super::*;
     use crate::op::Op;
     use crate::placement::ClusterVersion;
-    use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
-    use crate::routing::routing_table::{Position, RoutingTable};
+    use crate::routing::port::BACKGROUND_TIMEOUT_NS;
+    use crate::routing::routing_table::RoutingTable;
     use crate::routing::slot::Wait;
+    use crate::routing::stub_port::{StubPort, ready};
     use crate::routing::task::block_on;
     use crate::transaction::Coordinator;
-    use crate::transaction::tests::ready;
     use floe_shard::transaction::TransactionStep;
     use floe_shard::{CommandHead, LeaderReply, LeaderRequest, NodeId, UnknownReason, WriteBatch, pre_split};
     use std::collections::VecDeque;
@@ -174,31 +174,19 @@ mod tests {
         steps: Mutex<String>,
     }
 
-    impl Port for ScriptedShards {
-        fn now(&self) -> Nanos {
+    impl StubPort for ScriptedShards {
+        fn clock(&self) -> Nanos {
             self.now.load(Relaxed)
         }
-        fn wall_clock(&self) -> u64 {
-            0
-        }
-        fn random(&self) -> u64 {
-            0
-        }
-        fn sleep(&self, _: Nanos) -> Wait {
-            ready(Reply::Done)
-        }
-        fn routing_table(&self) -> &RoutingTable {
+        fn table(&self) -> &RoutingTable {
             &self.table
         }
-        fn look_up(&self, _: Position, _: Nanos) -> Wait {
-            ready(Reply::Done)
-        }
-        fn send(&self, op: Op, _: Nanos) -> Wait {
+        fn respond(&self, op: Op, _: Nanos) -> Wait {
             let Some(command) = op.command() else {
                 let is_claim =
                     matches!(&op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Claim(_)));
-                let turn = Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into());
-                return ready(if is_claim { turn } else { Reply::Done });
+                let granted = Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into());
+                return ready(if is_claim { granted } else { Reply::Done });
             };
             let step = TransactionStep::decode(CommandHead::split(command).unwrap().1).unwrap();
             self.steps.lock().push_str(&format!("{step:?}")[..1]);
@@ -231,7 +219,7 @@ mod tests {
         let batch =
             (&*WriteBatch::new().if_absent("order").put("order", "").add(counter, 1).put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "order".into(), stamp: None }.into(), None);
-        let outcome = block_on(coordinator.serve(op, shards.now() + BACKGROUND_TIMEOUT_NS), 0);
+        let outcome = block_on(coordinator.serve(op, shards.clock() + BACKGROUND_TIMEOUT_NS), 0);
         assert_eq!(outcome, Some(Ok(Reply::Done)));
         std::mem::take(&mut shards.steps.lock())
     }
