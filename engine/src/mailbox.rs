@@ -389,7 +389,7 @@ impl Mailbox {
 
     /// Whether a write would be rejected because of overload. This lets the caller skip encoding it.
     pub(crate) fn is_overloaded(&self) -> bool {
-        !self.is_closed() && self.load_shedder.refuses()
+        !self.is_closed() && self.load_shedder.rejects()
     }
 
     /// Whether the request queue is at capacity.

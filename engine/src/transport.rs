@@ -16,7 +16,7 @@
 //! postscript (rest of the hello)  ---->   checks certificate, cluster, version and data directory
 //!                                 <----   Accepted, with its own hello
 //! checks and records node 2
-//! "last word": Accepted           ---->   records node 1
+//! final verdict: Accepted         ---->   records node 1
 //! socket goes to the core                 socket goes to the core
 //! ```
 //!

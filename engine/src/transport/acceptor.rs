@@ -203,7 +203,7 @@ enum HandshakeError {
     NoFinalVerdict(ChannelError),
     #[error("the final handshake message of {0} is not a verdict")]
     InvalidFinalVerdict(NodeId),
-    /// The dialer has rejected this node's hello in its last word.
+    /// The dialer has rejected this node's hello in its final verdict.
     #[error("{node} core {core} has rejected this node ({code:?}): {text}")]
     RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
     #[error("{0} knows of a start that this node doesn't")]
@@ -255,7 +255,7 @@ fn exchange_hellos(
         return Ok(());
     }
 
-    // `check_directories` withheld the boot epoch only to hear the last word, so there is no connection.
+    // `check_directories` withheld the boot epoch only to get the final verdict, so there is no connection.
     if own.boot_epoch != shared.own.boot_epoch {
         return Err(HandshakeError::UnknownStart(hello.node));
     }
@@ -369,7 +369,7 @@ impl AcceptorState {
     ///
     /// A hello from an older build does not name its target. If it reports a boot that this node does not know of,
     /// that boot may belong to a node that had this address before, so it does not prove that this node's directory
-    /// is stale. This node then claims no boot epoch and lets the dialer decide in its last word. That says "an
+    /// is stale. This node then claims no boot epoch and lets the dialer decide in its final verdict. That says "an
     /// older copy" if this node was the target, and "another node" if not. No connection results in either case.
     fn check_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         if hello.target != own.node && self.stores.would_mark_stale(&own, hello) {
@@ -379,7 +379,7 @@ impl AcceptorState {
         Ok(own)
     }
 
-    /// Reads the dialer's *last word*, which accepts or rejects this node's hello.
+    /// Reads the dialer's *final verdict*, which accepts or rejects this node's hello.
     fn read_final_verdict(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
         match HelloReply::parse(&bytes)? {

@@ -3,7 +3,7 @@
 //!
 //! A message for a replica that does not exist here is dropped, unless it is an order to create that replica.
 //!
-//! Invariant: a node may speak only for the replicas that it hosts (`check_sender`).
+//! Invariant: a node may speak only for the replicas that it hosts (`accepts_sender`).
 
 use super::MultiRaft;
 use crate::activity::ActivityKind;
@@ -90,7 +90,7 @@ impl MultiRaft {
                 }
             }
             PeerMessage::Placement { shard, from, to, ref descriptor } => {
-                if self.check_sender(sender, shard, from) && descriptor.shard == shard {
+                if self.accepts_sender(sender, shard, from) && descriptor.shard == shard {
                     self.on_placement(sender, from, to, (**descriptor).clone());
                 }
             }
@@ -106,7 +106,7 @@ impl MultiRaft {
         from: ReplicaId,
         to: ReplicaId,
     ) -> Option<usize> {
-        if !self.check_sender(sender, shard, from) {
+        if !self.accepts_sender(sender, shard, from) {
             return None;
         }
         self.table.running(shard).filter(|&slot| self.table[slot].id == to)
@@ -131,7 +131,7 @@ impl MultiRaft {
         }
 
         if let Some(slot) = self.table.running(shard)
-            && self.check_sender(peer, shard, from)
+            && self.accepts_sender(peer, shard, from)
         {
             // A removed replica that missed its removal eventually campaigns, which is the chance to tell it.
             if matches!(message.body, Body::PreVote { .. }) {
@@ -206,7 +206,7 @@ impl MultiRaft {
     ///
     /// A replica that is missing from the descriptor is accepted, since it may be newer than the descriptor. Raft
     /// still validates its messages.
-    fn check_sender(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
+    fn accepts_sender(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
         let placed_on = self.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
         let Some(node) = placed_on.filter(|&node| node != peer.node) else { return true };
         self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::ForeignReplica { node } });

@@ -52,7 +52,7 @@ pub struct ReleasedPiece {
     pub shard: u64,
     /// Start and end of the range.
     pub range: (Bytes, Bytes),
-    /// See [`Ownership::absorb_fence_epoch`](super::Ownership::end_epoch).
+    /// See [`Ownership::absorb_fence_epoch`](super::Ownership::absorb_fence_epoch).
     pub absorb_fence_epoch: u64,
 }
 

@@ -17,13 +17,12 @@
 use floe_raft::Nanos;
 
 const SECOND: Nanos = 1_000_000_000;
-/// The strain at which a shortage is announced. At `SHED_NS`, leaderships are transferred away. *Strain* is the
-/// accumulated time during which the core has had a shortage.
+/// A shortage is announced once its accumulated time reaches this. At `SHED_NS`, leaderships are transferred away.
 const ANNOUNCE_NS: Nanos = SECOND;
 const SHED_NS: Nanos = 2 * SECOND;
 const SHORTAGE_NS_MAX: Nanos = 3 * SECOND;
-/// Strain falls this many times as fast as it rises. It therefore builds up only on a core that rejects writes more
-/// than three quarters of the time, and ordinary backpressure moves no leaders.
+/// The accumulated time falls this many times as fast as it rises. It therefore builds up only on a core that rejects
+/// writes more than three quarters of the time, and ordinary backpressure moves no leaders.
 const SHORTAGE_DECAY_FACTOR: Nanos = 3;
 const HOLD_NS: Nanos = 10 * SECOND;
 

@@ -1,5 +1,5 @@
-//! What follows from a replica's `Impairment`, or from that of its members, for the requests that it accepts. `repair.rs`
-//! describes the repair.
+//! What follows from a replica's `Impairment`, or from that of its members, for the requests that it accepts.
+//! `repair.rs` describes the repair.
 
 use super::state::Replica;
 use super::work::Fetching;

@@ -2,8 +2,8 @@
 //!
 //! Normally the child is built from its part of the parent's state ([`Half`]). That part is saved as the child's
 //! first snapshot, and a `Reset` record refers to it. Once the record is durable, the replica starts running and
-//! announces itself to the other members. The *heir*, which is the child's replica on the node of the parent's
-//! leader, campaigns at each announcement. The child therefore does not have to wait for an election timeout.
+//! announces itself to the other members. The replica on the node of the parent's leader inherits the leadership: it
+//! campaigns at each announcement, so the child does not have to wait for an election timeout.
 //!
 //! A node that was down may skip the split by receiving a later snapshot of the parent. It has then *missed* the
 //! split, and its voter of the child is created empty when another replica asks for it. That is safe because the
@@ -26,8 +26,8 @@ use crate::table::ReplicaTable;
 use floe_raft::{Index, if_planted};
 use std::collections::BTreeSet;
 
-/// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
-/// heartbeats.
+/// How many early campaigns the replica that inherits the leadership may start: when it boots, when other members
+/// announce themselves, and at heartbeats.
 const EARLY_CAMPAIGNS_MAX: u8 = 16;
 
 /// A split child's part of its parent's state, on its way to the child's core.

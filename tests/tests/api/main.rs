@@ -4,7 +4,7 @@
 //! match each exhaustive enum, build each struct and variant that has a literal, implement each trait, and require each
 //! trait implementation. A type that had no shown path is written as `_`.
 //!
-//! If a line fails, a user's program fails in the same way. Mend the crate, not the line.
+//! If a line fails, a user's program fails in the same way. Fix the crate, not the line.
 
 #![deny(deprecated)]
 #![allow(unused, non_snake_case, irrefutable_let_patterns, mismatched_lifetime_syntaxes, drop_bounds)]

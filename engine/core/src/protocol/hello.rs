@@ -7,13 +7,13 @@
 //! postscript ->                    checks the cluster, the target and the dialer's directory
 //!                               <- reply with the acceptor's hello, or a refusal
 //! checks the acceptor
-//! last word: accept or refuse ->
+//! final verdict ->
 //! ```
 //!
 //! The messages have fixed sizes:
 //!
 //! ```text
-//! hello, 80 bytes, little-endian        reply and last word, 256 bytes
+//! hello, 80 bytes, little-endian        reply and final verdict, 256 bytes
 //!  0  magic "FLOEHELO"     8             0  magic "FLOEREPL"              8
 //!  8  protocol min, max    2 + 2         8  code, 0 = accepted            2
 //! 12  core, cores          2 + 2        10  length of the text            2
@@ -52,7 +52,7 @@
 //! random number that identifies its own latest start, and the number of the other end's latest start that it
 //! knows. Both compare what they receive with what they have recorded (`incarnations.rs`).
 //!
-//! If both nodes send a start number (older builds send 0), the dialer has the *last word*: it sends a reply in the
+//! If both nodes send a start number (older builds send 0), the dialer gives a *final verdict*: a reply in the
 //! same format as the acceptor's. A connection therefore counts only once both ends have agreed, and the reason for
 //! a refusal appears in the logs of both, whichever end refused.
 

@@ -88,7 +88,7 @@ impl HeldViews {
             },
             (rest, read_from) => {
                 if let Some(view) = read_from {
-                    self.release_scan_view(view);
+                    self.let_go(view);
                 }
                 rest
             }
@@ -175,7 +175,7 @@ impl HeldViews {
     }
 
     /// Releases a scan's view.
-    pub fn release_scan_view(&self, view: ViewId) {
+    pub fn let_go(&self, view: ViewId) {
         let mut held = self.held.lock();
         if view.node == self.node
             && let Some((_, state)) = held.states.remove(&view.number)

@@ -161,7 +161,7 @@ struct Cell {
 
 /// The cells of a node's shards. Only a shard's own core publishes to its cell.
 pub struct ReadCells {
-    /// A lock-free growable array. Shelf n holds the cells of the shards from 2^n up to 2^(n+1). It is allocated
+    /// A lock-free growable array. Bucket n holds the cells of the shards from 2^n up to 2^(n+1). It is allocated
     /// for the first of them, and never moves.
     buckets: [OnceLock<Box<[Cell]>>; BUCKETS],
     /// See [`ReadCells::keep_unread_views`].

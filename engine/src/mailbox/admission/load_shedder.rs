@@ -47,18 +47,18 @@ impl LoadShedder {
     }
 
     /// Whether a write must be rejected now. If so, the rejection is counted.
-    pub fn refuses(&self) -> bool {
-        let refuses = self.room.load(Relaxed) <= 0;
-        if refuses {
+    pub fn rejects(&self) -> bool {
+        let rejects = self.room.load(Relaxed) <= 0;
+        if rejects {
             self.rejected.fetch_add(1, Relaxed);
         }
-        refuses
+        rejects
     }
 
     /// Admits a write, if the budget allows it.
     pub(in crate::mailbox) fn enter(&self) -> bool {
         let take = |room| (1..UNLIMITED).contains(&room).then(|| room - 1);
-        self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.refuses()
+        self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.rejects()
     }
 }
 

@@ -295,7 +295,7 @@ impl Gateway {
     /// Releases a scan's view. If the node that holds it is unreachable, the view expires eventually.
     fn release(&self, shard: ShardId, range_epoch: u64, view: ViewId) {
         if view.node == self.node {
-            return self.shared.cells.views.release_scan_view(view);
+            return self.shared.cells.views.let_go(view);
         }
         _ = self.send(
             held_views::release(shard, range_epoch, view),

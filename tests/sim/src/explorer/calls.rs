@@ -150,7 +150,7 @@ async fn drop_after(call: impl Future<Output = ()>, timer: Wait) {
     .await;
 }
 
-/// Resumes a watch until it has caught up. That may take a few attempts, because a late `Prepare` can still lock its keys.
+/// Resumes a watch until it has caught up. That may take a few tries, because a late `Prepare` can still lock its keys.
 async fn catch_up(port: &Arc<dyn ClientPort>, consumer: usize) {
     for _ in 0..20 {
         if consumers::follow(port.clone(), consumer, SEC / 4).await {

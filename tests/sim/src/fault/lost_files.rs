@@ -4,7 +4,7 @@
 //! The node may then refuse to start, or report a corrupt replica and get it repaired. It must not continue as if it
 //! had never had the data, which the checker of crash recovery would notice.
 //!
-//! A single segment of the WAL is never lost on its own. Without its newest segment a WAL looks like one that ended earlier, and
+//! A single segment of the WAL is never lost. Without its newest segment a WAL looks like one that ended earlier, and
 //! Floe does not promise to detect that.
 
 use crate::inspection::step_checks::ReplicaCheckers;

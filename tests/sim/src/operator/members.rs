@@ -67,16 +67,16 @@ pub(crate) fn change_membership(
 ) {
     let shard = world.shards[world.random.index(world.shards.len())].shard;
     let leader = world.leader(shard);
-    let disturbance = world.random.below(10);
+    let fault_choice = world.random.below(10);
     let mut has_requested = false;
     let recipient = match leader {
         // An isolated leader still accepts requests. The resulting entries are later truncated from its log.
-        Some(leader) if disturbance < 3 => {
+        Some(leader) if fault_choice < 3 => {
             let can_receive = world.random.percent(50);
             world.restrict_traffic(leader, can_receive, false, duration_ns);
             leader
         }
-        Some(leader) if disturbance < 6 => leader,
+        Some(leader) if fault_choice < 6 => leader,
         _ => world.random.index(world.nodes.len()),
     };
     // Sometimes send several changes at once. The leader must not start the next until the previous one is
@@ -92,7 +92,7 @@ pub(crate) fn change_membership(
             workload.request_membership_change(world, checkers, recipient, shard, changes, force);
         }
     }
-    match (leader, disturbance) {
+    match (leader, fault_choice) {
         (Some(leader), 3) => {
             let after = world.random.skewed(5 * MS);
             world.queue.after(after, Event::FailNewLeader(leader));

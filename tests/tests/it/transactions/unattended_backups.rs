@@ -223,7 +223,7 @@ fn backup_starts_over_if_checkpoint_is_unreadable() {
         panic!("the checkpoint has one table")
     };
     let table = fs::File::options().write(true).open(table).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&table, b"damage", 90_000).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&table, b"broken", 90_000).unwrap();
     let done = backup::create(&client, &dir, &with_patience(Duration::from_secs(6)), |_| {}).unwrap();
     assert!(!done.is_resumed && done.warnings.concat().contains("is starting over"), "{done:?}");
     assert_eq!(all_rows(&restored(&dir).client(1)), all_rows(&client));

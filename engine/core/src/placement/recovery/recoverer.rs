@@ -389,8 +389,8 @@ impl<'a> OrderBuilder<'a> {
         self.add(shard.node, *own_id, own_range, RecoveryOrder::Release(release));
     }
 
-    /// The `absorb_fence_epoch` of a released piece that ends at this key. The piece refuses to absorb a right neighbor whose
-    /// range epoch is not above it.
+    /// The `absorb_fence_epoch` of a released piece that ends at this key. The piece refuses to absorb a right
+    /// neighbor whose range epoch is not above it.
     fn absorb_fence_epoch_at(&self, end: &Bytes) -> u64 {
         let Some(right) = self.report.owner_of(end) else { return self.floors.epoch };
         if self.report.needs_release(right) {

@@ -74,6 +74,6 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
     if !is_view_corrupt && !has_io_errors {
         return None;
     }
-    views.release_scan_view(view);
+    views.let_go(view);
     Some(Reply::Refused(Refusal::ViewGone))
 }

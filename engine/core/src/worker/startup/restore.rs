@@ -205,7 +205,7 @@ fn restore(
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
-    let FoundShard { mut state, snapshot, is_snapshot_in_wal, moved } = found;
+    let FoundShard { mut state, dump: snapshot, is_snapshot_in_wal, moved } = found;
     let shard = state.shard;
     let wal_snapshot = if is_snapshot_in_wal { snapshot.clone().and_then(Result::ok) } else { None };
     let path = if is_snapshot_in_wal {

@@ -36,7 +36,7 @@ pub struct FoundShard {
     pub state: ShardState,
     /// The contents of the snapshot that the WAL names, or the reason why it cannot be read. `None` if the WAL
     /// names no snapshot.
-    pub snapshot: Option<Result<Bytes, String>>,
+    pub dump: Option<Result<Bytes, String>>,
     /// Whether that snapshot was in the WAL itself, and has no file.
     pub is_snapshot_in_wal: bool,
     /// Whether the state comes from a stream other than this core's own.
@@ -189,7 +189,7 @@ impl Start {
                     let moved = stream != self.own_stream;
                     best.insert(
                         shard,
-                        FoundShard { state, snapshot: snapshot.map(Ok), is_snapshot_in_wal, moved },
+                        FoundShard { state, dump: snapshot.map(Ok), is_snapshot_in_wal, moved },
                     );
                 }
             }
@@ -234,13 +234,13 @@ impl Start {
                 return Err(Failure::Disk(format!("the snapshots can't be listed: {error}")));
             }
             (StartOp::ReadSnapshot { at, .. }, Ok(DiskDone::Read(bytes))) => {
-                self.found[at].snapshot = Some(Ok(bytes))
+                self.found[at].dump = Some(Ok(bytes))
             }
             (StartOp::ReadSnapshot { at, len, tries }, Err(_)) if tries < READ_TRIES => {
                 self.read(at, len, tries + 1, calls)
             }
             (StartOp::ReadSnapshot { at, .. }, Err(error)) if error.kind == DiskErrorKind::NotFound => {
-                self.found[at].snapshot = Some(Err("the file is missing".into()))
+                self.found[at].dump = Some(Err("the file is missing".into()))
             }
             // Any other error says nothing about the file's contents, so its replica must not be replaced.
             (StartOp::ReadSnapshot { .. }, Err(error)) => {
@@ -285,7 +285,7 @@ impl Start {
             }
         }
         for at in named.into_values() {
-            self.found[at].snapshot = Some(Err("the file is missing".into()));
+            self.found[at].dump = Some(Err("the file is missing".into()));
         }
     }
 
