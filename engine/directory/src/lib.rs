@@ -13,7 +13,7 @@
 //! | `durable_dirs` | creates subdirectories so that they survive a power failure |
 //! | `open_segments` | the cache of WAL files that are open for direct writes |
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files"))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "what is public here is so only for the other parts of floe")]
 

@@ -197,14 +197,14 @@ enum HandshakeError {
     #[error(transparent)]
     Permit(#[from] PermitError),
     /// This node has rejected the hello, and has sent `text` as the reason.
-    #[error("{node} core {core} ({kind:?}) refused: {text}")]
+    #[error("{node} core {core} ({kind:?}) was rejected: {text}")]
     Rejected { node: NodeId, core: u16, kind: HelloKind, text: String },
     #[error("reading the final handshake message: {0}")]
     NoFinalVerdict(ChannelError),
     #[error("the final handshake message of {0} is not a verdict")]
     InvalidFinalVerdict(NodeId),
-    /// The dialer has rejected this node's hello in its last word.
-    #[error("{node} core {core} refuses ({code:?}): {text}")]
+    /// The dialer has rejected this node's hello in its final verdict.
+    #[error("{node} core {core} has rejected this node ({code:?}): {text}")]
     RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
     #[error("{0} knows of a start that this node doesn't")]
     UnknownStart(NodeId),
@@ -222,7 +222,7 @@ fn exchange_hellos(
     shared: &AcceptorState,
 ) -> Result<(), HandshakeError> {
     let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
-    let holder = shared.maybe_shake_hands(&mut channel)?;
+    let holder = shared.maybe_tls_handshake(&mut channel)?;
     let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
     if hello.has_postscript {
         channel.write(&HelloReply::SendPostscript.encode())?;
@@ -244,7 +244,7 @@ fn exchange_hellos(
     };
 
     channel.write(&HelloReply::Accepted(own).encode())?;
-    if own.has_last_word(&hello) {
+    if own.sends_final_verdict(&hello) {
         shared.read_final_verdict(&hello, &mut channel)?;
     }
 
@@ -255,7 +255,7 @@ fn exchange_hellos(
         return Ok(());
     }
 
-    // `check_directories` withheld the boot epoch only to hear the last word, so there is no connection.
+    // `check_directories` withheld the boot epoch only to get the final verdict, so there is no connection.
     if own.boot_epoch != shared.own.boot_epoch {
         return Err(HandshakeError::UnknownStart(hello.node));
     }
@@ -268,7 +268,7 @@ fn exchange_hellos(
 
 impl AcceptorState {
     /// Runs the TLS handshake if the other end starts one, and returns the holder of its certificate.
-    fn maybe_shake_hands(&self, channel: &mut Channel) -> Result<Option<Holder>, HandshakeError> {
+    fn maybe_tls_handshake(&self, channel: &mut Channel) -> Result<Option<Holder>, HandshakeError> {
         if !channel.begins_with_tls().map_err(ChannelError::Io)? {
             return Ok(None);
         }
@@ -279,7 +279,7 @@ impl AcceptorState {
             channel.linger();
             return Err(error);
         };
-        let handshake = channel.shake_hands(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
+        let handshake = channel.handshake(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
         if matches!(handshake, Err(ChannelError::Tls(_))) {
             channel.linger();
         }
@@ -303,7 +303,7 @@ impl AcceptorState {
     /// Validates a hello. Returns this node's hello if the sender is accepted, and otherwise the reason for
     /// rejecting it.
     fn check_hello(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
-        let refuse = |code, text: String| Err((code, text));
+        let reject = |code, text: String| Err((code, text));
         let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
         let is_client = hello.kind == HelloKind::Client;
         if hello.cluster != own.cluster && !(is_client && hello.cluster == 0) {
@@ -312,12 +312,12 @@ impl AcceptorState {
                 cluster_text(hello.cluster),
                 cluster_text(own.cluster)
             );
-            return refuse(RefusalCode::WrongCluster, text);
+            return reject(RefusalCode::WrongCluster, text);
         }
         if own.common_version(hello).is_none() {
             let min = own.protocol_min;
             let max = own.protocol_max;
-            return refuse(
+            return reject(
                 RefusalCode::Version,
                 format!("{} speaks protocol versions {min} to {max}", own.node),
             );
@@ -333,9 +333,9 @@ impl AcceptorState {
         }
 
         // The remaining checks apply only to peers.
-        hello.check_meant_for(&own)?;
+        hello.check_target(&own)?;
         if hello.node == own.node {
-            return refuse(
+            return reject(
                 RefusalCode::OwnNode,
                 format!("this node is {} itself: each node needs a unique id", own.node),
             );
@@ -349,17 +349,17 @@ impl AcceptorState {
                 hello.node,
                 all.join(" ")
             );
-            return refuse(RefusalCode::UnknownNode, text);
+            return reject(RefusalCode::UnknownNode, text);
         }
         if hello.node > own.node {
             let text = format!("{} has the lower id, so it is the one that connects", own.node);
-            return refuse(RefusalCode::WrongDirection, text);
+            return reject(RefusalCode::WrongDirection, text);
         }
         let Some(mailbox) = self.mailboxes.get(usize::from(hello.target_core)) else {
-            return refuse(RefusalCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
+            return reject(RefusalCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
         };
         if mailbox.is_closed() {
-            return refuse(RefusalCode::NotReady, format!("{} is stopping", own.node));
+            return reject(RefusalCode::NotReady, format!("{} is stopping", own.node));
         }
         self.check_directories(self.stores.introduce(own, hello.node), hello)
     }
@@ -369,7 +369,7 @@ impl AcceptorState {
     ///
     /// A hello from an older build does not name its target. If it reports a boot that this node does not know of,
     /// that boot may belong to a node that had this address before, so it does not prove that this node's directory
-    /// is stale. This node then claims no boot epoch and lets the dialer decide in its last word. That says "an
+    /// is stale. This node then claims no boot epoch and lets the dialer decide in its final verdict. That says "an
     /// older copy" if this node was the target, and "another node" if not. No connection results in either case.
     fn check_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         if hello.target != own.node && self.stores.would_mark_stale(&own, hello) {
@@ -379,7 +379,7 @@ impl AcceptorState {
         Ok(own)
     }
 
-    /// Reads the dialer's *last word*, which accepts or rejects this node's hello.
+    /// Reads the dialer's *final verdict*, which accepts or rejects this node's hello.
     fn read_final_verdict(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
         match HelloReply::parse(&bytes)? {

@@ -307,14 +307,14 @@ impl MultiRaft {
     /// The bookkeeping after a replica's step: backpressure, snapshots, merges, budgets and the next wake-up.
     pub(super) fn end_step(&mut self, slot: usize) {
         self.record_role(slot);
-        if self.admission.is_memory_short || self.table[slot].is_damaged() {
+        if self.admission.is_memory_short || self.table[slot].is_corrupt() {
             self.update_throttle(slot);
         }
 
         // A follower that accepts or applies no entries would never reach the read index, so send its readers
         // elsewhere.
         if self.table[slot].has_follower_reads()
-            && (!self.table.takes_commands(slot)
+            && (!self.table.accepts_commands(slot)
                 || self.leadership.apply_stalls.check(slot, &self.table).is_err())
         {
             self.table[slot].redirect_reads(&mut self.outbox);

@@ -2,8 +2,8 @@
 //!
 //! Normally the child is built from its part of the parent's state ([`Half`]). That part is saved as the child's
 //! first snapshot, and a `Reset` record refers to it. Once the record is durable, the replica starts running and
-//! announces itself to the other members. The *heir*, which is the child's replica on the node of the parent's
-//! leader, campaigns at each announcement. The child therefore does not have to wait for an election timeout.
+//! announces itself to the other members. The replica on the node of the parent's leader inherits the leadership: it
+//! campaigns at each announcement, so the child does not have to wait for an election timeout.
 //!
 //! A node that was down may skip the split by receiving a later snapshot of the parent. It has then *missed* the
 //! split, and its voter of the child is created empty when another replica asks for it. That is safe because the
@@ -26,8 +26,8 @@ use crate::table::ReplicaTable;
 use floe_raft::{Index, if_planted};
 use std::collections::BTreeSet;
 
-/// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
-/// heartbeats.
+/// How many early campaigns the replica that inherits the leadership may start: when it boots, when other members
+/// announce themselves, and at heartbeats.
 const EARLY_CAMPAIGNS_MAX: u8 = 16;
 
 /// A split child's part of its parent's state, on its way to the child's core.
@@ -36,7 +36,7 @@ pub struct Half {
     pub(super) parent: ShardId,
     pub(super) state: SavedState,
     /// The parent's leader is on this node, so the child should be led here, too.
-    pub(super) is_heir: bool,
+    pub(super) inherits_leadership: bool,
 }
 
 impl Half {
@@ -79,7 +79,7 @@ impl Splits {
         }
         if_planted!(Planted::VersionsBeginAnew => state.mark = crate::replica::FOUNDED_AT);
         if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
-        Some((state, if child.is_heir { EARLY_CAMPAIGNS_MAX } else { 0 }))
+        Some((state, if child.inherits_leadership { EARLY_CAMPAIGNS_MAX } else { 0 }))
     }
 
     /// The spare half of a replica without a state.
@@ -109,7 +109,11 @@ impl Splits {
         if let Some(spare) = self.spares.get_mut(&replica.shard) {
             spare.rescued.insert(rescued_shard);
         }
-        self.events.push(SplitEvent::Half(Box::new(Half { parent: replica.shard, state, is_heir: true })));
+        self.events.push(SplitEvent::Half(Box::new(Half {
+            parent: replica.shard,
+            state,
+            inherits_leadership: true,
+        })));
     }
 
     /// Whether the shard's voter must stay because of shards that were rescued from its spare half. Destroying it

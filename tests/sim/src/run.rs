@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::RunPlan;
 use crate::record::coverage::Coverage;
-use crate::record::found::RareEvents;
+use crate::record::rare_events::RareEvents;
 use crate::workload::client::{ClientId, Counts};
 use crate::workload::{FIRST_PROBE_CLIENT, Traffic, Workload};
 use crate::world::clock::{MS, SEC};
@@ -87,7 +87,7 @@ fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violati
         let shards = BTreeSet::from_iter(cluster.world.multi_rafts().flat_map(|(_, multi)| multi.shards()));
         for shard in shards {
             if cluster.world.leader(shard).is_none()
-                || cluster.world.multi_rafts().any(|(_, multi)| multi.is_damaged(shard))
+                || cluster.world.multi_rafts().any(|(_, multi)| multi.is_corrupt(shard))
             {
                 violation.detail += &format!("\n{shard} is unhealthy:\n{}", cluster.world.describe(shard));
             }
@@ -233,8 +233,8 @@ impl Cluster {
             let now = self.now();
             let waiting: Vec<_> =
                 self.workload.clients.waiting().map(|(id, since)| (id, (now - since) / MS)).collect();
-            let detail = format!("operations (client, age in ms) without an answer: {waiting:?}");
-            return Err(Violation::new("one answer", detail));
+            let detail = format!("operations (client, age in ms) without a response: {waiting:?}");
+            return Err(Violation::new("one response", detail));
         }
 
         if !self.world.plan.allows_unknown_outcomes && self.workload.clients.counts.unknown_in_time > 0 {
@@ -323,7 +323,7 @@ impl Cluster {
                 .map(|node| node.disk.machine_files.checkpoints_restored())
                 .sum(),
             expiries: self.workload.clients.durability.expiries.get(),
-            refused_at_bound: self.workload.clients.durability.refused_at_bound.get(),
+            rejected_by_session_table: self.workload.clients.durability.rejected_by_session_table.get(),
             ..self.world.rare_events
         }
     }

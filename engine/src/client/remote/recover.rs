@@ -68,11 +68,11 @@ impl Connector {
         mut on_progress: impl FnMut(&RecoveryPlan),
     ) -> Result<RecoveryPlan, ClusterError> {
         let (mut run, mut left) = RecoveryRun::begin(self, endpoints, options)?;
-        let mut carries_out = None;
+        let mut plan_to_execute = None;
         let mut progressed_at = clock::now();
         let mut why = String::new();
         while !left.is_empty() || left.is_begun {
-            let surveys = run.survey_all(carries_out.take())?;
+            let surveys = run.survey_all(plan_to_execute.take())?;
             let before = std::mem::replace(&mut left, run.recoverer.assess(&surveys).map_err(rejected)?);
             on_progress(&left);
             if before.shards != left.shards {
@@ -89,7 +89,7 @@ impl Connector {
                         run.ask(address, &request).map_err(unreachable_survivor(node))?;
                     }
                 }
-                RecoveryStep::Execute(number) => carries_out = Some(number),
+                RecoveryStep::Execute(number) => plan_to_execute = Some(number),
                 RecoveryStep::Wait(reason) => {
                     why = reason;
                     sleep(SURVEY_AGAIN_AFTER);
@@ -116,9 +116,9 @@ fn rejected(error: RecoveryError) -> ClusterError {
 
 fn unreachable_survivor(node: u64) -> impl Fn(ClusterError) -> ClusterError {
     move |error| match error {
-        ClusterError::Unanswered(why) => {
-            ClusterError::Refused(format!("node {node} doesn't answer: start it, or name it as lost. {why}"))
-        }
+        ClusterError::Unanswered(why) => ClusterError::Refused(format!(
+            "node {node} does not respond: start it, or name it as lost. {why}"
+        )),
         error => error,
     }
 }
@@ -141,7 +141,7 @@ impl<'a> RecoveryRun<'a> {
             connector.connect_blocking(address, PROBE_TIMEOUT).map(|conversation| conversation.hello.node.0)
         };
         let still_running = |node, address: &str| {
-            refused(format!("node {node} answers at {address}: a lost node must be off"))
+            refused(format!("node {node} responds at {address}: a lost node must be off"))
         };
 
         for address in endpoints.iter().map(AsRef::as_ref) {
@@ -154,7 +154,7 @@ impl<'a> RecoveryRun<'a> {
 
         let surveys = run.survey_all(None)?;
         let members =
-            &surveys.first().ok_or_else(|| refused(format!("no survivor answers: {failure}")))?.members;
+            &surveys.first().ok_or_else(|| refused(format!("no survivor responds: {failure}")))?.members;
         // A lost node that is still running could keep accepting writes, so probe the addresses that the survivors
         // know too.
         if let Some((node, address)) = members
@@ -176,9 +176,12 @@ impl<'a> RecoveryRun<'a> {
     }
 
     /// Surveys the known survivors, and then any others that they know of.
-    fn survey_all(&mut self, carries_out: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
-        let known =
-            self.survivors.clone().into_iter().map(|(node, address)| self.survey(node, address, carries_out));
+    fn survey_all(&mut self, plan_to_execute: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
+        let known = self
+            .survivors
+            .clone()
+            .into_iter()
+            .map(|(node, address)| self.survey(node, address, plan_to_execute));
         let mut surveys = known.collect::<Result<Vec<_>, _>>()?;
         while let Some((node, addresses)) = self.recoverer.unsurveyed(&surveys).pop_first() {
             let mut survey = Err(mismatched_response());
@@ -194,14 +197,14 @@ impl<'a> RecoveryRun<'a> {
         &mut self,
         node: u64,
         address: String,
-        carries_out: Option<u64>,
+        plan_to_execute: Option<u64>,
     ) -> Result<Survey, ClusterError> {
-        let round = clock::random();
+        let survey_id = clock::random();
         let mut replicas = Vec::new();
         loop {
             let request = RecoveryRequest::Survey(SurveyPage {
-                survey_id: round,
-                plan_to_execute: carries_out,
+                survey_id,
+                plan_to_execute,
                 skipped: replicas.len() as u64,
             });
             let RecoveryReply::Survey(mut page, is_last) =

@@ -17,10 +17,10 @@ use crate::checker::recovery::CrashRecoveryChecker;
 use crate::checker::votes::{Ballot, VoteChecker};
 use crate::checker::{Violation, recovery};
 use crate::cluster::Cluster;
-use crate::fault::ambush::maybe_crash_after_snapshot_install;
-use crate::fault::spoil::{
+use crate::fault::corrupt_replicas::{
     check_corruption_is_explained, check_log_losses_are_explained, maybe_retire_unrepairable_node,
 };
+use crate::fault::triggered::maybe_crash_after_snapshot_install;
 use crate::fault::wipe::Wipes;
 use crate::inspection::support::check_supporters_are_bound;
 use crate::operator::merges::Merges;
@@ -176,7 +176,7 @@ impl ReplicaCheckers {
             replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
         };
         if world.plan.meta == MetaShardMode::Elastic
-            && !world.damaged.contains(&node)
+            && !world.nodes_with_data_loss.contains(&node)
             && self.moves.has_changed((id, core), seen())
         {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
@@ -323,7 +323,7 @@ impl Cluster {
         if installs > std::mem::replace(&mut self.world.nodes[node].installs_seen, installs) {
             maybe_crash_after_snapshot_install(&mut self.world, node);
         }
-        self.injector.maybe_strike_candidate(&mut self.world, node);
+        self.injector.maybe_inject_at_candidate(&mut self.world, node);
     }
 }
 
@@ -348,7 +348,7 @@ fn check_not_recreated(
 /// the node must notice them.
 fn may_have_lost_wal_data(world: &World, node: usize) -> bool {
     let corrupts = |(kind, _): &(FaultKind, u64)| kind.destroys_data() && *kind != FaultKind::LostFiles;
-    world.damaged.contains(&node)
+    world.nodes_with_data_loss.contains(&node)
         && (!world.nodes[node].disk.has_lost_files || world.plan.faults.iter().any(corrupts))
 }
 
@@ -362,7 +362,7 @@ fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
 fn has_failed_before_writing(multi: &MultiRaft, shard: ShardId, raft: &Raft, applied: Mark) -> bool {
     raft.last_mark() == applied
         && raft.hard_state().vote.is_none()
-        && !multi.is_damaged(shard)
+        && !multi.is_corrupt(shard)
         && multi.status(shard).is_some_and(|status| status.fault.is_some())
 }
 

@@ -154,9 +154,9 @@ fn check_advice_for_nodes_2_and_3(nodes: &Processes) {
     assert!(
         run_on_first(nodes, "recover --lost 2")
             .1
-            .contains("node 3 doesn't answer: start it, or name it as lost")
+            .contains("node 3 does not respond: start it, or name it as lost")
     );
-    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 responds"));
     assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
     let suggests_recovery = |_| {
         std::thread::sleep(Duration::from_secs(1));
@@ -217,7 +217,7 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
     stdout_of_line(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
-    assert!(client.put_blocking("\x01", "anew").unwrap() > version);
+    assert!(client.put_blocking("\x01", "again").unwrap() > version);
     await_cluster(&client, |status| {
         status.is_settled && status.shards == 8 && client.explain(ShardId(1)).wait().is_err()
     });

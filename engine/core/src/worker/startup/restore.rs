@@ -65,7 +65,7 @@ pub(crate) fn open(
     for shard in found.shards {
         restore(now, config, shard, &mut multi)?;
     }
-    set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
+    set(&config.metrics.replicas_damaged, multi.corrupt_replicas() as u64);
     let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
     bootstrap::create_initial_replicas(now, config, record, &mut multi, is_known);
 

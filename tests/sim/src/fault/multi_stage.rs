@@ -7,20 +7,20 @@
 
 mod change;
 mod disk;
-mod loan;
 mod start;
+mod transfer;
 
 use crate::cluster::Cluster;
 use crate::fault::FaultInjector;
-use crate::fault::plot::change::{
+use crate::fault::multi_stage::change::{
     add_replica_again, begin_concurrent_changes, begin_replacing_replica, connect_to_new_replica,
     reconnect_first_leader,
 };
-use crate::fault::plot::disk::{
+use crate::fault::multi_stage::disk::{
     await_log_overwrite, begin_overwriting_unsynced_log, cut_power_once_durable, reconnect_old_leader,
 };
-use crate::fault::plot::loan::transfer_back;
-use crate::fault::plot::start::{begin_crashing_during_startup, crash_again, fill_disk_once_started};
+use crate::fault::multi_stage::start::{begin_crashing_during_startup, crash_again, fill_disk_once_started};
+use crate::fault::multi_stage::transfer::transfer_back;
 use crate::fault::wipe::Wipes;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
@@ -58,7 +58,7 @@ pub(crate) enum FaultStage {
     /// Waits for the old leader's durable index to advance.
     AwaitDurableIndex(disk::OverwriteUnsyncedLog),
     /// Waits for the new leader to commit some writes ([`FaultKind::LeadershipTransfer`]).
-    AwaitCommitsAfterTransfer(loan::TransferAndBack),
+    AwaitCommitsAfterTransfer(transfer::TransferAndBack),
     /// Waits until this time, so that the consequences can play out.
     WaitUntil(Nanos),
 }
@@ -103,7 +103,7 @@ impl FaultInjector {
         };
         if next.as_ref().map(std::mem::discriminant) != Some(waits_for) {
             let now = world.now();
-            world.trace.note(now, &[28], || format!("the fault's next stage: {next:?}"));
+            world.trace.record(now, &[28], || format!("the fault's next stage: {next:?}"));
         }
         if let Some(stage) = next {
             self.multi_stage_fault = Some(MultiStageFault { stage, until });
@@ -133,7 +133,7 @@ impl Cluster {
             return self.inject_fault_at(instead, node);
         };
         let now = self.now();
-        self.world.trace.note(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
+        self.world.trace.record(now, &[27, kind as u64], || format!("{kind:?} begins: {stage:?}"));
         self.injector.multi_stage_fault = Some(MultiStageFault { stage, until: now + DURATION_NS_MAX });
         self.world.queue.after(POLL_INTERVAL_NS, Event::AdvanceMultiStageFault);
     }

@@ -4,7 +4,7 @@
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
-use crate::fault::spoil::restore_lost_majorities;
+use crate::fault::corrupt_replicas::restore_lost_majorities;
 use crate::operator::elastic::{Elastic, active_nodes};
 use crate::plan::MetaShardMode;
 use crate::world::World;
@@ -66,7 +66,7 @@ impl Cluster {
             self.require_readmissions()?;
             return self.require_splits_finished();
         }
-        for node in self.world.damaged.clone() {
+        for node in self.world.nodes_with_data_loss.clone() {
             self.world.retire_node(node, "its directory is lost".into());
         }
         self.require_splits_finished()?;
