@@ -9,7 +9,9 @@
 //! | `Backlog` | a burst exceeds what the worker may have in flight | is taken, but waits for earlier writes |
 //!
 //! The pacer has two rules. With tens of writes in flight it follows `BatchWindows`, and takes one batch at a time.
-//! With hundreds, it takes the next batch once that is as large as the one in flight.
+//! With hundreds, it takes the next batch once that is as large as the one in flight. Windows alone cannot do both
+//! jobs, because transactions suspend them. A single rule was measured, and cost more CPU time for transfers and on
+//! nodes with several cores.
 //!
 //! `AdmissionController` is not a check, but supplies their numbers. It counts the writes in the worker for the pacer,
 //! and measures the core's throughput, from which it derives the load shedder's budget and the room in the worker.
