@@ -70,12 +70,37 @@ impl Entry {
     }
 }
 
+/// The entries of inserted keys. They are stored in chunks, because doubling one large vector would stop all callers
+/// for as long as it takes to copy it.
+#[derive(Default)]
+struct Inserted {
+    /// All but the last are full.
+    chunks: Vec<Vec<Entry>>,
+    len: usize,
+}
+
+impl Inserted {
+    const CHUNK_LEN: usize = 1 << 14;
+
+    fn push(&mut self, entry: Entry) {
+        if self.len.is_multiple_of(Self::CHUNK_LEN) {
+            self.chunks.push(Vec::with_capacity(Self::CHUNK_LEN));
+        }
+        self.chunks[self.len / Self::CHUNK_LEN].push(entry);
+        self.len += 1;
+    }
+
+    fn get_mut(&mut self, index: usize) -> Option<&mut Entry> {
+        self.chunks.get_mut(index / Self::CHUNK_LEN)?.get_mut(index % Self::CHUNK_LEN)
+    }
+}
+
 /// The state of all keys during a phase, shared between threads.
 pub struct Ledger {
     /// The keys that existed at the start of the phase.
     loaded: Vec<Mutex<Entry>>,
     /// The keys inserted during the phase. Their ids follow those of the loaded keys.
-    inserted: Mutex<Vec<Entry>>,
+    inserted: Mutex<Inserted>,
     payload: usize,
 }
 
@@ -91,7 +116,8 @@ impl Ledger {
     /// Converts the ledger back into the expected keys, after all calls have finished.
     pub fn into_expected_keys(self) -> ExpectedKeys {
         let mut expected_keys = ExpectedKeys::new(0, |_| 0);
-        let entries = self.loaded.into_iter().map(Mutex::into_inner).chain(self.inserted.into_inner());
+        let inserted = self.inserted.into_inner().chunks.into_iter().flatten();
+        let entries = self.loaded.into_iter().map(Mutex::into_inner).chain(inserted);
         for Entry { state, mut open, .. } in entries {
             open.remove(&state.current);
             if !open.is_empty() {
@@ -105,7 +131,7 @@ impl Ledger {
     /// Adds a key that has no value yet, and returns its id.
     pub fn add(&self, shard_of: impl FnOnce(u32) -> u32) -> u32 {
         let mut inserted = self.inserted.lock();
-        let id = u32::try_from(self.loaded.len() + inserted.len()).expect("2^32 keys don't fit in memory");
+        let id = u32::try_from(self.loaded.len() + inserted.len).expect("2^32 keys don't fit in memory");
         inserted.push(Entry::new(KeyState::new(id, shard_of(id)), BTreeSet::new()));
         id
     }
@@ -146,6 +172,10 @@ impl Ledger {
             }
         };
         entry.open.remove(&sent.issued);
+        if entry.open.is_empty() {
+            // An emptied set keeps its last node, which would nearly double the memory of an inserted key.
+            entry.open = BTreeSet::new();
+        }
         verdict
     }
 
@@ -258,6 +288,21 @@ mod tests {
         }
         assert_eq!([6, 5, 4].map(|version| read(&ledger, version, 20)), [Wrong, Wrong, Right]);
         assert_eq!(ledger.into_expected_keys().unknown[&0], [3]);
+    }
+
+    #[test]
+    fn inserted_keys_never_move_and_keep_their_ids_across_chunks() {
+        let ledger = ledger();
+        let first = ledger.add(|id| id);
+        let address = std::ptr::from_ref(&*ledger.entry(first));
+        for _ in 0..2 * Inserted::CHUNK_LEN {
+            let id = ledger.add(|id| id);
+            assert_eq!(ledger.begin_read(id).0, id);
+        }
+        assert_eq!(std::ptr::from_ref(&*ledger.entry(first)), address);
+        let count = 5 + 2 * Inserted::CHUNK_LEN as u32;
+        assert!(ledger.find(count).is_none());
+        assert!(ledger.into_expected_keys().keys.iter().map(|key| key.id).eq(0..count));
     }
 
     #[test]
