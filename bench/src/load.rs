@@ -6,7 +6,7 @@
 //!
 //! A phase runs on several threads, each of which is a [`worker`]. The thread's [`executor`] drives
 //! either many callers that each wait for their response ([`caller`]), or one open loop that doesn't wait
-//! ([`flood`]). A [`tally`] counts the outcomes.
+//! ([`flood`]). Callers run puts and gets, or [`transactions`]. A [`tally`] counts the outcomes and the [`stalls`].
 //!
 //! Normally each key belongs to one caller, which makes reads easy to verify. The callers of [`ycsb`] share their
 //! keys, so a [`ledger`] verifies their reads instead.
@@ -20,8 +20,10 @@ pub mod local_cluster;
 pub mod nodes;
 pub mod phase;
 pub mod prefix;
+pub mod stalls;
 pub mod tally;
 pub mod testbed;
+pub mod transactions;
 pub mod worker;
 pub mod workload;
 pub mod ycsb;

@@ -17,7 +17,7 @@
 //! | status | meaning |
 //! |---|---|
 //! | 0 | The benchmark ran, and all its checks passed. |
-//! | 1 | A check failed. For example, an acknowledged write was lost, a value was wrong, or memory or WAL space kept growing. |
+//! | 1 | A check failed. For example, a write was lost, a value was wrong, or resource usage kept growing. |
 //! | 2 | The benchmark could not run. |
 //! | 3 | The peer's program is not installed. |
 
@@ -37,7 +37,7 @@ use crate::common::allocator;
 use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_COULD_NOT_RUN, EXIT_NOT_INSTALLED};
 use crate::components::{lsm, peer, put_floor, raft, store};
 use crate::operations::{elastic, idle, import, merge, split};
-use crate::read_write::{cluster, inserts, overload, watch};
+use crate::read_write::{cluster, inserts, overload, soak, watch};
 use crate::transactions::{bank, counters, tpcc};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use floe::cli::help::{self, Group};
@@ -50,8 +50,10 @@ Examples:
   floe-bench cluster --shards 48,1000,10000     sweep over shard counts, with a table and a plot
   floe-bench cluster --concurrency 1            latency of one caller at a time
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
+  floe-bench cluster --mode open --rate 50%     the same at half of the peak, with every stall above 100 ms
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
+  floe-bench cluster --remote --phases tx-gets  their read-only transactions
   floe-bench cluster --endpoints 10.0.0.1:7401  your running cluster, over your network
   floe-bench tables                             more data than the caches hold, also read from a cold disk
   floe-bench store --html store.html            ten million rows on one node, compared with RocksDB
@@ -66,6 +68,7 @@ Examples:
   floe-bench idle                               what 1,000 idle shards cost: CPU, frames, memory
   floe-bench import                             import rows while nodes are killed, then export them
   floe-bench cluster --soak --phases put --seconds 600  memory and WAL size over ten minutes of puts
+  floe-bench soak                               90 minutes of a mixed load on three processes: does anything grow?
   floe-bench cluster --json run.json            results as JSON, with machine, commit and command
 
 Node logs: RUST_LOG=floe=debug floe-bench ...
@@ -81,7 +84,7 @@ struct Cli {
 
 /// The headings under which the help lists the subcommands.
 const GROUPS: &[Group] = &[
-    ("Reads and writes", &["cluster", "ycsb", "tables", "overload", "inserts", "watch"]),
+    ("Reads and writes", &["cluster", "ycsb", "tables", "overload", "inserts", "watch", "soak"]),
     ("Transactions and counters", &["bank", "tpcc", "counters"]),
     ("Cluster operations", &["import", "elastic", "split", "merge", "idle"]),
     ("Components and baselines", &["raft", "store", "put-floor", "peer"]),
@@ -137,6 +140,8 @@ enum Benchmark {
     Inserts(inserts::InsertOptions),
     /// Measure the cost of watches, their event latency, and the rate at which rows expire
     Watch(watch::WatchOptions),
+    /// Run a mixed load for a long time, and fail if resource usage or latency grows; requires the `floe` binary
+    Soak(soak::SoakOptions),
     /// Measure the CPU time, network frames and memory of idle shards on three in-process nodes
     Idle(idle::IdleOptions),
     /// Measure a lower bound on the CPU cost of puts, with a minimal program that replicates, syncs and applies
@@ -187,6 +192,7 @@ fn main() -> ExitCode {
         Benchmark::Tpcc(options) => tpcc::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Watch(options) => watch::run(&options),
+        Benchmark::Soak(options) => soak::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
         Benchmark::PutFloor(options) => put_floor::run(&options),
         Benchmark::Peer(options) => peer::run(&options),
@@ -200,7 +206,7 @@ fn main() -> ExitCode {
         Ok(false) => {
             eprintln!(
                 "floe-bench: FAILED: data was lost or wrong, a phase completed no operations, \
-                 or memory or WAL size kept growing; see above"
+                 or resource usage or latency kept growing; see above"
             );
             ExitCode::from(EXIT_CHECK_FAILED)
         }
@@ -240,5 +246,8 @@ mod tests {
         assert!(parse("floe-bench cluster --mode open").is_err());
         assert!(parse("floe-bench cluster --mode open --rate 0").is_err());
         assert!(parse("floe-bench cluster --mode open --rate 1000").is_ok());
+        assert!(parse("floe-bench cluster --mode open --rate 50%").is_ok());
+        assert!(parse("floe-bench cluster --mode open --rate 0%").is_err());
+        assert!(parse("floe-bench cluster --mode open --rate %").is_err());
     }
 }

@@ -3,4 +3,5 @@
 pub mod cluster;
 pub mod inserts;
 pub mod overload;
+pub mod soak;
 pub mod watch;

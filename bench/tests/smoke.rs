@@ -84,6 +84,62 @@ fn cluster_with_tls_and_remote_clients_verifies_all_keys() {
 }
 
 #[test]
+fn transactions_and_conditional_puts_verify_their_reads_embedded_and_remote() {
+    let line = "cluster --phases tx-gets,tx-get-many,conditional,tx-update --compact --concurrency 8 --seconds 1 \
+                --warmup 0";
+    for (name, route) in [("tx-any", &["--route", "any"][..]), ("tx-remote", &["--remote"])] {
+        let (report, text) = report_of(name, line, route);
+        // The phases that write are followed by a read of all 500 keys.
+        for (index, (reads_per_op, read_back)) in
+            [(10, 0), (10, 0), (1, 500), (2, 500)].into_iter().enumerate()
+        {
+            let phase = &report["phases"][index];
+            let ops = phase["ops"].as_u64().unwrap();
+            assert!(phase["verified"].as_u64() >= Some(reads_per_op * ops + read_back), "{phase}");
+            assert!(phase["compacted"] == true && phase["latency_us"]["p99"].as_f64() > Some(0.0), "{phase}");
+        }
+        // The rows are compacted after they were loaded, and again only after the first phase that writes.
+        assert_eq!(text.matches("9 replicas in").count(), 2, "{text}");
+        assert_eq!(report["after_reopen"]["verified"], 500);
+    }
+    let (ok, text) = run_without_permit(&["cluster", "--phases", "tx-update", "--keys", "2000"]);
+    assert!(!ok && text.contains("at least --keys 50176"), "{text}");
+}
+
+#[test]
+fn open_loop_offers_a_share_of_the_measured_peak_and_reports_a_stall_if_it_falls_behind() {
+    let line =
+        "cluster --phases put --nodes 1 --concurrency 2 --mode open --rate 10000% --seconds 1 --warmup 0";
+    let (report, text) = report_of("share", line, &[]);
+    let phase = &report["phases"][0];
+    let number = |path: &str| phase.pointer(path).and_then(serde_json::Value::as_f64).unwrap();
+    assert!((number("/offered_per_second") / number("/peak_per_second") - 100.0).abs() < 1e-6, "{phase}");
+    assert!(number("/stall_count") >= 1.0 && number("/stalls/0/length_seconds") > 0.1, "{phase}");
+    assert!(text.contains("operations were late") && text.contains("stalls above 100 ms"), "{text}");
+}
+
+/// So short a run is still filling its caches, so this does not check the verdict on the trends.
+#[test]
+fn soak_verifies_its_mixed_load_and_samples_the_node_processes() {
+    let json = file("mixed-soak.json");
+    _ = std::fs::remove_file(&json);
+    let (ok, text) = run(&["soak", "--seconds", "3", "--megabytes", "1", "--shards", "3", "--json", &json]);
+    assert!(text.contains(" 0 lost, 0 wrong") && text.contains(" 0 wrong, 0 keys stale"), "{text}");
+    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    assert!(report["has_expired"] == true && report["watch"]["puts"].as_u64() > Some(0), "{text}");
+    let samples = report["samples"].as_array().unwrap();
+    assert_eq!(samples.len(), 12);
+    for what in ["rss_bytes", "client_rss_bytes", "disk_bytes", "open_files"] {
+        assert!(samples.iter().all(|sample| sample[what].as_u64() > Some(0)), "{what}: {report}");
+    }
+    assert_eq!(
+        ok,
+        report["trends"].as_array().unwrap().iter().all(|trend| trend["grows"] == false),
+        "{text}"
+    );
+}
+
+#[test]
 fn overload_reports_the_offered_load_and_loses_no_write() {
     let (report, text) = report_of("overload", "overload --concurrency 2,4 --seconds 1 --warmup 0", &[]);
     let number = |path: &str| report.pointer(path).and_then(serde_json::Value::as_f64).unwrap();
@@ -199,6 +255,7 @@ fn inserted_keys_are_verified_after_the_restart() {
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
     let inserts = report["phases"][0]["ops"].as_u64().unwrap();
     assert!(report["after_reopen"]["verified"].as_u64().unwrap() >= 100 + inserts, "{report}");
+    assert!(report["phases"][0]["background"]["store_flushed_bytes"].is_u64(), "{report}");
 }
 
 #[test]
@@ -431,6 +488,14 @@ fn bank_totals_stay_right_while_a_node_is_killed() {
     assert_succeeds_and_prints(
         "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
         "0 wrong",
+    );
+}
+
+#[test]
+fn bank_totals_stay_right_with_a_remote_client() {
+    assert_succeeds_and_prints(
+        "bank --remote --accounts 100 --shards 5 --concurrency 8 --seconds 1",
+        "1 right, 0 wrong",
     );
 }
 

@@ -58,7 +58,7 @@ const PROBLEM_COUNTERS: [(&str, &str); 7] = [
 ];
 /// The fields of a report or a phase that describe its configuration. Differences in them are pointed out.
 const CONFIG_FIELDS: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
-    concurrency client_threads mode offered_per_second route remote_clients tls distribution";
+    concurrency client_threads mode offered_per_second route remote_clients tls distribution compacted";
 /// Tail latencies are assumed to be this many times noisier than other metrics.
 const TAIL_NOISE: f64 = 3.0;
 

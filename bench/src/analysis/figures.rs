@@ -3,7 +3,7 @@
 //!
 //! A pass runs each of the [`jobs`] once. Every job runs in its own process, so that it doesn't inherit another's
 //! memory. Several passes give medians and ranges. Because the jobs are interleaved in this way, a drift in the
-//! machine's speed affects them all alike.
+//! machine's speed affects them all alike. The few jobs that take minutes run only once.
 //!
 //! The [`results`] are saved after each run, so an interrupted session can resume. [`tables`] defines which number
 //! goes where, [`peers`] and [`scaling`] draw the plots, and [`documents`] updates the files. Results are only
@@ -60,7 +60,7 @@ pub struct FiguresOptions {
     /// Keep completed runs, and run only the missing ones
     #[arg(long)]
     resume: bool,
-    /// Number of runs per job
+    /// Number of runs per job; those of five minutes or more run once
     #[arg(long, default_value_t = RUNS_MIN, value_parser = value_parser!(u8).range(1..))]
     runs: u8,
     /// Use tiny sizes, as a smoke test
@@ -194,7 +194,9 @@ fn run_passes(
     file: &Path,
 ) -> Result<Option<Vec<&'static str>>, BenchError> {
     let passes = (1..=usize::from(options.runs)).flat_map(|pass| chosen.iter().map(move |job| (pass, *job)));
-    let plan = Vec::from_iter(passes.filter(|(pass, job)| results.needs_more_runs(job, *pass)));
+    let is_due =
+        |&(pass, job): &(usize, &Job)| job.runs_in(pass) == pass && results.needs_more_runs(job, pass);
+    let plan = Vec::from_iter(passes.filter(is_due));
     if plan.iter().any(|(_, job)| job.needs_floe()) {
         FloeBinary::find(options.floe.as_deref())?;
     }
@@ -219,7 +221,7 @@ fn run_passes(
         if failed.contains(&name) || !results.needs_more_runs(job, pass) {
             continue;
         }
-        let what = format!("{name}, run {pass} of {}", options.runs);
+        let what = format!("{name}, run {pass} of {}", job.runs_in(options.runs.into()));
         let outcome = run_job(options, job, data_dir, &|| {
             let at = done.min(before + begun.elapsed().as_secs());
             progress.at(at, || format!("{what}; about {} min left", (total - at).div_ceil(60)));
@@ -338,12 +340,13 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn all_jobs_parse_and_together_take_at_most_30_minutes() {
+    fn all_jobs_parse_and_together_take_at_most_an_hour() {
         for (job, is_quick) in JOBS.iter().flat_map(|job| [(job, false), (job, true)]) {
             let words =
                 [&["floe-bench"][..], &job.arguments(is_quick), &["--json", "a", "--dir", "b"]].concat();
             assert!(crate::Cli::try_parse_from(&words).is_ok(), "{words:?}");
         }
-        assert!(JOBS.iter().map(|job| job.seconds * u32::from(RUNS_MIN)).sum::<u32>() <= 30 * 60);
+        let seconds = |job: &Job| job.seconds as usize * job.runs_in(RUNS_MIN.into());
+        assert!(JOBS.iter().map(seconds).sum::<usize>() <= 60 * 60);
     }
 }

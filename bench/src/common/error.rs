@@ -29,6 +29,11 @@ pub enum BenchError {
     NoLeaders { seconds: u64, missing: usize, shards: usize },
     #[error("--keys {keys} is less than --concurrency {concurrency}: each caller needs its own keys")]
     TooFewKeys { keys: u32, concurrency: u32 },
+    #[error(
+        "tx-update needs at least --keys {least}, so that each caller has two keys in one shard; \
+         or reduce --concurrency or --shards"
+    )]
+    TooFewKeysPerShard { least: u64 },
     #[error("--soak={every} takes fewer than {least} samples in --seconds {seconds}; increase --seconds")]
     TooFewSamples { every: f64, seconds: f64, least: usize },
     #[error("only cluster and ycsb accept multiple values for --shards")]

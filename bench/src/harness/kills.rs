@@ -1,7 +1,7 @@
 //! Provides the cluster for the transaction benchmarks.
 //!
-//! By default it has three nodes in this process. With `--kills`, the nodes are child processes that are killed in
-//! turn. With `--endpoints`, an existing cluster is used.
+//! By default it has three nodes in this process, which `--remote` reaches over TCP. With `--kills`, the nodes are
+//! child processes that are killed in turn. With `--endpoints`, an existing cluster is used.
 
 use crate::common::error::BenchError;
 use crate::common::options::Endpoints;
@@ -29,13 +29,16 @@ pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
 /// A function that returns the CPU time of this process, plus that of the nodes when `--endpoints` is used.
 pub type CpuTime<'a> = &'a (dyn Fn() -> Duration + Sync);
 
-/// The options for kills.
+/// The options that select the cluster.
 #[derive(Args, Clone, Debug, Default, Serialize)]
 pub struct Kills {
     /// Run the nodes as processes, and kill one this many times, in round-robin order. The reported CPU time then
     /// excludes the nodes
     #[arg(long, default_value_t = 0, conflicts_with = "endpoints")]
     kills: u16,
+    /// Use `Client::connect` over loopback TCP; CPU time includes both the client and the nodes
+    #[arg(long, conflicts_with_all = ["kills", "endpoints"])]
+    remote: bool,
     /// Path to the `floe` binary, for --kills [default: next to this executable]
     #[arg(long, value_name = "PATH")]
     #[serde(skip)]
@@ -55,7 +58,12 @@ impl Kills {
         callers: u16,
         measure: impl FnOnce(&Target, CpuTime<'_>, Kill<'_>) -> Result<T, BenchError>,
     ) -> Result<T, BenchError> {
-        let setup = Setup { shards: vec![shards.into()], running: self.running.clone(), ..Setup::default() };
+        let setup = Setup {
+            shards: vec![shards.into()],
+            remote: self.remote,
+            running: self.running.clone(),
+            ..Setup::default()
+        };
         if setup.running.has_endpoints() {
             let (external, target) = ExternalCluster::begin(&setup)?;
             return measure(&target, &|| usage::cpu_time() + external.counters().cpu, &mut |_| Ok(()));

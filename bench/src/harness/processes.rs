@@ -48,8 +48,8 @@ pub struct NodeProcesses<'a> {
 }
 
 impl<'a> NodeProcesses<'a> {
-    /// Writes the configuration files and starts `count` nodes. `shards` is the TOML line that defines the initial
-    /// shards.
+    /// Writes the configuration files and starts `count` nodes. `shards` has the TOML line that defines the initial
+    /// shards, and any other top-level settings.
     pub fn start(
         floe: &'a FloeBinary,
         dir: &'a Path,
@@ -180,6 +180,15 @@ impl<'a> NodeProcesses<'a> {
         (memory.unwrap_or(0), logs.unwrap_or(0))
     }
 
+    /// Returns the process ids of the nodes that were started. Fails if one of them has exited on its own.
+    pub fn process_ids(&mut self) -> Result<Vec<u32>, BenchError> {
+        let has_exited = |child: &mut Child| !matches!(child.try_wait(), Ok(None));
+        match self.children.iter_mut().position(|child| child.as_mut().is_some_and(has_exited)) {
+            Some(index) => Err(self.exit_error(index + 1)),
+            None => Ok(self.children.iter().flatten().map(Child::id).collect()),
+        }
+    }
+
     /// The size of all of a node's files.
     pub fn disk_bytes(&self, node: usize) -> u64 {
         files_bytes(&self.data(node))
@@ -195,9 +204,13 @@ impl<'a> NodeProcesses<'a> {
         if lines.map_while(Result::ok).any(|line| line.contains(READY)) {
             return Ok(());
         }
+        Err(self.exit_error(node))
+    }
+
+    /// Describes the exit of a node with the last line of its log output.
+    fn exit_error(&self, node: usize) -> BenchError {
         let log = fs::read_to_string(self.file(node, "log")).unwrap_or_default();
-        let last = log.lines().next_back().unwrap_or_default().to_owned();
-        Err(BenchError::Node { node, message: last })
+        BenchError::Node { node, message: log.lines().next_back().unwrap_or_default().to_owned() }
     }
 }
 

@@ -1,5 +1,5 @@
-//! The steady background load of `elastic`, `split` and `merge`. Its callers share one remote client, and their
-//! results are recorded for each second.
+//! The steady load of `elastic`, `split`, `merge` and `soak`. Its callers share one remote client. In the background
+//! of another step, their results are recorded for each second.
 
 use crate::common::error::BenchError;
 use crate::common::progress::Progress;
@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const PAYLOAD: usize = 1000;
+/// The size of a value.
+pub const PAYLOAD: usize = 1000;
 const CALLERS: usize = 256;
 /// Loading and verifying give up after a period without progress of one minute plus this much per key.
 const PER_KEY: Duration = Duration::from_millis(1);
@@ -62,6 +63,23 @@ impl Traffic {
 
     pub fn client(&self) -> Client {
         self.target.clients[0].clone()
+    }
+
+    /// The callers, with the expected state of their keys.
+    pub fn callers(&self) -> &[Caller] {
+        &self.callers
+    }
+
+    /// Runs `task` for all callers, in an open loop if there is a `rate`. Returns the counts of that load.
+    pub fn run(
+        &mut self,
+        length: Duration,
+        rate: Option<u32>,
+        task: impl AsyncFn(&mut Caller, &Worker<'_>),
+    ) -> Tally {
+        let tally = self.run_worker(length, rate, &AtomicU64::new(0), task);
+        self.totals.add(&tally);
+        tally
     }
 
     /// Switches to exactly-once writes, so that a write whose node dies is retried safely.

@@ -8,6 +8,7 @@ use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::worker::Worker;
 use crate::load::workload::{KeyState, Random, UnknownWrites, Verdict, key};
+use floe::Client;
 use std::time::Instant;
 
 /// A caller and its keys.
@@ -16,54 +17,68 @@ pub struct Caller {
     pub keys: Vec<KeyState>,
     /// The writes to these keys whose outcome is unknown.
     pub unknown: UnknownWrites,
-    random: Random,
+    pub random: Random,
     next_client: usize,
 }
 
 impl Caller {
     /// Reads and writes random keys until the phase ends.
     pub async fn work(&mut self, reads_percent: u32, worker: &Worker<'_>) {
-        let count = u32::try_from(self.keys.len()).expect("--keys is a u32");
         let operate = async || {
-            let index = self.random.below(count) as usize;
+            let index = self.random_index();
             let reads = self.random.below(100) < reads_percent;
             if reads { self.get(index, worker).await } else { self.put(index, worker).await }
         };
         worker.repeat(operate).await;
     }
 
-    async fn put(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+    /// Returns the index of a random key.
+    pub fn random_index(&mut self) -> usize {
+        self.random.below(self.keys.len() as u32) as usize
+    }
+
+    /// Returns the client for the next request about the key with this index.
+    pub fn client<'a>(&mut self, index: usize, worker: &Worker<'a>) -> &'a Client {
+        worker.target.client(self.keys[index].shard, &mut self.next_client)
+    }
+
+    /// Writes the next version of a key.
+    pub async fn put(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
         let state = &mut self.keys[index];
         state.issued += 1;
-        let version = state.issued;
-        match worker.put(state, &mut self.next_client).await {
-            Ok(_) => {
-                state.current = version;
-                Ok(Operation::Put)
-            }
-            Err(error) => {
-                let kind = worker.write_failed(&error);
-                if kind == ErrorKind::Unknown {
-                    self.unknown.entry(state.id).or_default().push(version);
-                }
-                Err(kind)
-            }
+        let outcome =
+            worker.put(state, &mut self.next_client).await.map_err(|error| worker.write_failed(&error));
+        self.end_write(index, outcome.err());
+        outcome.map(|_| Operation::Put)
+    }
+
+    /// Records the outcome of writing the key's most recently issued version.
+    pub fn end_write(&mut self, index: usize, failure: Option<ErrorKind>) {
+        let state = &mut self.keys[index];
+        match failure {
+            None => state.current = state.issued,
+            Some(ErrorKind::Unknown) => self.unknown.entry(state.id).or_default().push(state.issued),
+            Some(_) => {}
         }
     }
 
-    async fn get(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+    /// Reads and verifies a key.
+    pub async fn get(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let call = self.client(index, worker).get(prefix::before(&key(self.keys[index].id)));
+        let value = worker.read(call).await.map_err(|error| worker.read_failed(&error))?;
+        self.verify_read(index, value.as_deref(), worker);
+        Ok(Operation::Get)
+    }
+
+    /// Verifies what a linearizable read of a key has returned, and counts the verdict.
+    pub fn verify_read(&mut self, index: usize, value: Option<&[u8]>, worker: &Worker<'_>) {
         let state = &mut self.keys[index];
-        let client = worker.target.client(state.shard, &mut self.next_client);
-        match client.get(prefix::before(&key(state.id))).await {
-            Ok(value) => {
-                let before = *state;
-                let verdict = state.verify_read(value.as_deref(), worker.target.payload, &mut self.unknown);
-                let describe = || format!("{before:?} but a read showed {}", head(value.as_deref()));
-                worker.tally.borrow_mut().verdict(verdict, describe);
-                Ok(Operation::Get)
-            }
-            Err(error) => Err(worker.read_failed(&error)),
-        }
+        let before = *state;
+        let verdict = state.verify_read(value, worker.target.payload, &mut self.unknown);
+        worker
+            .tally
+            .borrow_mut()
+            .verdict(verdict, || format!("{before:?} but a read showed {}", head(value)));
     }
 
     /// Writes every key that has no value yet. Failed writes are retried until the thread gives up.
@@ -94,6 +109,7 @@ impl Caller {
             }
             worker.progress_timeout.renew(Instant::now());
             worker.step();
+            worker.yield_if_due().await;
         }
     }
 }

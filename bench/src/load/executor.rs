@@ -4,12 +4,15 @@
 //! operation. A waker pushes its caller's index onto a ready list, and unparks the thread only if it is asleep. The
 //! thread takes the whole list at once.
 //!
+//! A caller that never has to wait yields from time to time ([`Timers::yield_now`]). Only one such caller resumes
+//! between two looks at the ready list, so a response does not wait for all of them.
+//!
 //! Invariant: an index is in the ready list at most once (`Wakeup::queued`), so the list is never longer than the
 //! number of callers.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::future::Future;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -70,16 +73,37 @@ impl Wake for Wakeup {
     }
 }
 
-/// The timers of one thread, ordered by deadline.
+/// The tasks of one thread that wait for a deadline or for their turn.
 #[derive(Default)]
 pub struct Timers {
     waiting: RefCell<BTreeMap<(Instant, u64), Waker>>,
+    yielded: RefCell<VecDeque<Waker>>,
 }
 
 impl Timers {
     /// Returns a future that completes at `at`.
     pub fn sleep_until(&self, at: Instant) -> Sleep<'_> {
         Sleep { timers: self, at, armed: false }
+    }
+
+    /// Waits until the tasks that were woken and those that yielded earlier have run.
+    pub async fn yield_now(&self) {
+        let mut has_yielded = false;
+        poll_fn(|context| {
+            if std::mem::replace(&mut has_yielded, true) {
+                return Poll::Ready(());
+            }
+            self.yielded.borrow_mut().push_back(context.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Wakes the task that yielded first.
+    fn resume_one(&self) {
+        if let Some(waker) = self.yielded.borrow_mut().pop_front() {
+            waker.wake();
+        }
     }
 
     fn add(&self, at: Instant, waker: Waker) {
@@ -204,7 +228,9 @@ pub fn run(tasks: impl Iterator<Item = impl Future<Output = ()>>, timers: &Timer
         pool.start(Box::pin(task), ());
     }
     while !pool.is_empty() {
-        pool.sleep(timers.wake_due());
+        let next_deadline = timers.wake_due();
+        timers.resume_one();
+        pool.sleep(next_deadline);
         pool.poll_woken(|(), ()| ());
     }
 }
@@ -256,6 +282,30 @@ mod tests {
         drop(sender);
         waking.join().expect("the other thread doesn't panic");
         assert_eq!(rounds.get(), 16_000);
+    }
+
+    #[test]
+    fn woken_task_runs_before_the_tasks_that_yielded() {
+        let timers = Timers::default();
+        let order = RefCell::new(Vec::new());
+        let task = async |index: u32| {
+            if index < 3 {
+                timers.yield_now().await;
+            } else {
+                let mut is_woken = false;
+                let wake_once = |context: &mut Context<'_>| {
+                    if std::mem::replace(&mut is_woken, true) {
+                        return Poll::Ready(());
+                    }
+                    context.waker().wake_by_ref();
+                    Poll::Pending
+                };
+                poll_fn(wake_once).await;
+            }
+            order.borrow_mut().push(index);
+        };
+        run((0..4).map(task), &timers);
+        assert_eq!(*order.borrow(), [3, 0, 1, 2]);
     }
 
     #[test]

@@ -237,7 +237,9 @@ impl Nodes for ExternalCluster {
         let mut sum = Counters::none();
         let mut resident = BTreeMap::new();
         for ((node, _), metrics) in &*self.metrics.lock() {
-            sum.add(|name| metrics.counter(name));
+            sum.add(|name| {
+                metrics.counters.iter().find(|counter| counter.0 == name).map(|counter| counter.1)
+            });
             sum.cpu += Duration::from_nanos(metrics.cpu_ns);
             for &(ns, count) in metrics.log_writes.iter() {
                 sum.latency.saturating_record_n(ns, count);

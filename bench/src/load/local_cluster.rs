@@ -304,7 +304,7 @@ impl Nodes for LocalCluster {
         let mut sum = Counters::none();
         for metrics in self.engines.iter().map(Engine::metrics) {
             let all = metrics.counters();
-            sum.add(|name| all.iter().find(|counter| counter.0 == name).expect("the metric exists").2);
+            sum.add(|name| all.iter().find(|counter| counter.0 == name).map(|counter| counter.2));
             sum.latency += metrics.wal_write_latency;
             sum.apply += metrics.apply_latency;
         }

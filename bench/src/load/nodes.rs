@@ -4,7 +4,12 @@
 use crate::load::worker::Target;
 use crate::measure::latency::histogram;
 use hdrhistogram::Histogram;
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The counters of the store's background work. Older releases lack some of them.
+const BACKGROUND_COUNTERS: [&str; 5] =
+    ["store_flushes", "store_flushed_bytes", "store_compactions", "store_merged_bytes", "store_checkpoints"];
 
 pub trait Nodes: Sync {
     /// Returns the cumulative counters, summed over all nodes.
@@ -39,6 +44,8 @@ pub struct Counters {
     pub elections_started: u64,
     /// The number of elections that a leader requested in order to transfer its leadership.
     pub leadership_transfers: u64,
+    /// Those of [`BACKGROUND_COUNTERS`] that the nodes have, by name.
+    pub background: BTreeMap<&'static str, u64>,
     /// The CPU time of nodes in other processes. Like `rss_bytes`, it is 0 for nodes in this process.
     pub cpu: Duration,
     pub rss_bytes: u64,
@@ -57,13 +64,20 @@ impl Counters {
             apply,
             elections_started: 0,
             leadership_transfers: 0,
+            background: BTreeMap::new(),
             cpu,
             rss_bytes: 0,
         }
     }
 
-    /// Adds one node's metrics. `metric` looks up a counter by name.
-    pub fn add(&mut self, metric: impl Fn(&str) -> u64) {
+    /// Adds one node's metrics. `look_up` returns a counter by its name.
+    pub fn add(&mut self, look_up: impl Fn(&str) -> Option<u64>) {
+        for name in BACKGROUND_COUNTERS {
+            if let Some(value) = look_up(name) {
+                *self.background.entry(name).or_default() += value;
+            }
+        }
+        let metric = |name| look_up(name).unwrap_or(0);
         self.writes += metric("wal_writes");
         self.bytes += metric("wal_bytes");
         self.entries += metric("wal_entries");
@@ -79,6 +93,9 @@ impl Counters {
         self.elections_started -= before.elections_started;
         self.leadership_transfers -= before.leadership_transfers;
         self.cpu -= before.cpu;
+        for (name, value) in &mut self.background {
+            *value -= before.background.get(name).unwrap_or(&0);
+        }
         self.latency.subtract(&before.latency).expect("an earlier reading of the same histogram");
         self.apply.subtract(&before.apply).expect("an earlier reading of the same histogram");
         self

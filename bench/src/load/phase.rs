@@ -6,6 +6,7 @@
 use crate::load::caller::ExpectedKeys;
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::tally::Tally;
+use crate::load::transactions::{self, TransactionKind};
 use crate::load::worker::{Pacer, Target, Window, Worker};
 use crate::load::workload::key;
 use crate::load::ycsb::{self, Mix, SharedKeys};
@@ -31,10 +32,20 @@ pub enum Job {
     Verify,
     /// Read and write random keys, which are partitioned among the callers.
     Work { reads_percent: u32 },
+    /// Run transactions or conditional writes on keys that are partitioned in the same way.
+    Transactions(TransactionKind),
     /// Run a YCSB workload on keys that all callers share.
     Ycsb(Mix),
     /// Send this many puts per second without waiting for responses.
     Flood { rate: f64 },
+}
+
+impl Job {
+    /// Whether the job may change a row.
+    pub fn writes(self) -> bool {
+        use TransactionKind::{GetMany, Gets};
+        !matches!(self, Self::Verify | Self::Work { reads_percent: 100 } | Self::Transactions(Gets | GetMany))
+    }
 }
 
 /// The parameters of a phase.
@@ -149,6 +160,9 @@ impl Phase<'_> {
             }
             Job::Work { reads_percent } => expected_keys.with_callers(callers, |all| {
                 self.drive(all, async |one, worker| one.work(reads_percent, worker).await)
+            }),
+            Job::Transactions(kind) => expected_keys.with_callers(callers, |all| {
+                self.drive(all, async |one, worker| transactions::work(one, kind, worker).await)
             }),
             Job::Ycsb(mix) => {
                 let keys = SharedKeys::new(mix, expected_keys, self.target.payload, self.nodes);
@@ -306,10 +320,10 @@ impl Monitor<'_, '_> {
 /// the end of the phase is a lower bound on their latency.
 fn count_never_started(worker: &Worker<'_>) {
     let Some(pacer) = &worker.pacer else { return };
-    let mut tally = worker.tally.borrow_mut();
     while let Some(due) = pacer.take() {
         if due >= worker.window.begin {
-            tally.never_started(worker.window.end - due);
+            worker.tally.borrow_mut().never_started(worker.window.end - due);
+            worker.record_stall(due, worker.window.end);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The counters and latency histograms that each thread keeps during a phase.
 
+use crate::load::stalls::Stalls;
 use crate::load::workload::Verdict;
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
@@ -14,9 +15,9 @@ const LATENCY_NS: (u64, u64) = (1_000, 1_000_000_000_000);
 /// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// A write of one key.
+    /// A write of one key, or a transaction that writes.
     Put,
-    /// A linearizable read of one key.
+    /// A linearizable read of one key, a scan, or a read-only transaction.
     Get,
 }
 
@@ -64,6 +65,10 @@ pub struct Tally {
     pub offered_busy: u64,
     /// The longest period in a flood's measured window during which one thread saw no success.
     pub stall: Duration,
+    /// The periods in which the callers of an open loop were late.
+    pub stalls: Stalls,
+    /// The conditional writes and transactions on rows that the phase had already written.
+    pub rewrites: u64,
     /// The CPU time spent verifying scans in the measured window.
     pub scan_checks: Duration,
     /// The bytes that the callers' own threads read from disk during the whole phase.
@@ -95,6 +100,8 @@ impl Default for Tally {
             offered: 0,
             offered_busy: 0,
             stall: Duration::ZERO,
+            stalls: Stalls::default(),
+            rewrites: 0,
             scan_checks: Duration::ZERO,
             disk_bytes: 0,
             errors: BTreeMap::new(),
@@ -188,6 +195,8 @@ impl Tally {
         self.offered += other.offered;
         self.offered_busy += other.offered_busy;
         self.stall = self.stall.max(other.stall);
+        self.stalls.add(&other.stalls);
+        self.rewrites += other.rewrites;
         for (kind, count) in &other.errors {
             *self.errors.entry(*kind).or_default() += count;
         }

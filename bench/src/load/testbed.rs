@@ -57,6 +57,8 @@ pub struct Testbed<'a> {
     pub host: Host,
     target: Target,
     expected_keys: ExpectedKeys,
+    /// Whether nothing has been written since the last [`Self::compact`].
+    is_compacted: bool,
 }
 
 impl<'a> Testbed<'a> {
@@ -70,6 +72,7 @@ impl<'a> Testbed<'a> {
                 host: Host::External(external.into()),
                 target,
                 expected_keys: ExpectedKeys::new(options.keys, |_| 0),
+                is_compacted: false,
             });
         }
         let layout = NodeLayout::choose(dir, options)?;
@@ -78,14 +81,20 @@ impl<'a> Testbed<'a> {
         // The expected state includes each key's shard, so the shards must not split.
         fix_shards(&target.clients[0])?;
         let expected_keys = ExpectedKeys::new(options.keys, |key| cluster.shard_of(key));
-        Ok(Self { options, host: Host::Local(layout.into(), cluster), target, expected_keys })
+        Ok(Self {
+            options,
+            host: Host::Local(layout.into(), cluster),
+            target,
+            expected_keys,
+            is_compacted: false,
+        })
     }
 
     pub fn client(&self) -> &floe::Client {
         &self.target.clients[0]
     }
 
-    /// Runs a phase, and then verifies all keys unless the phase had only gets.
+    /// Runs a phase, and then verifies all keys unless the phase only read.
     pub fn measure(&mut self, label: &str, plan: &PhasePlan) -> PhaseOutcome {
         self.measure_with(label, plan, |_, _| None)
     }
@@ -106,7 +115,7 @@ impl<'a> Testbed<'a> {
             }
         });
         progress.finish(&per_second(outcome.tally.ops(), outcome.elapsed));
-        if !matches!(plan.job, Job::Work { reads_percent: 100 }) {
+        if plan.job.writes() {
             outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
         }
         outcome.tally.print_samples();
@@ -133,6 +142,25 @@ impl<'a> Testbed<'a> {
                 reason: outcome.samples.first().cloned().unwrap_or_else(|| "no write has succeeded".into()),
             }),
         }
+    }
+
+    /// Empties the memtables of all replicas, and leaves each with one sorted run.
+    pub fn compact(&mut self) -> Result<(), BenchError> {
+        if self.is_compacted {
+            return Ok(());
+        }
+        let start = Instant::now();
+        let replicas = u64::from(self.options.shards()) * u64::from(self.options.replicas());
+        let progress = Progress::new("compact", replicas);
+        let client = self.client().with_timeout(PROGRESS_TIMEOUT);
+        let report =
+            client.admin().compact_blocking(.., |report| progress.at(report.replicas, String::new))?;
+        if let Some(failure) = report.failures.first() {
+            return Err(BenchError::Command { message: format!("cannot compact the rows: {failure}") });
+        }
+        progress.finish(&format!("{} replicas in {:.1} s", report.replicas, start.elapsed().as_secs_f64()));
+        self.is_compacted = true;
+        Ok(())
     }
 
     fn verify(&mut self, label: &str) -> Tally {
@@ -169,6 +197,7 @@ impl<'a> Testbed<'a> {
     }
 
     fn run(&mut self, plan: &PhasePlan, progress: &mut dyn FnMut(Duration, u64)) -> PhaseOutcome {
+        self.is_compacted &= !plan.job.writes();
         let threads = self.options.client_threads(plan.callers);
         Phase { plan, threads, target: &self.target, nodes: self.host.nodes(), progress }
             .run(&mut self.expected_keys)
@@ -185,7 +214,7 @@ impl<'a> Testbed<'a> {
     /// Restarts the cluster, verifies all keys, and shuts the cluster down. For an existing cluster it only cleans
     /// up, and returns `None`.
     pub fn reopen(self) -> Result<Option<ReopenCheck>, BenchError> {
-        let Self { options, host: Host::Local(layout, cluster), target, expected_keys } = self else {
+        let Self { options, host: Host::Local(layout, cluster), target, expected_keys, .. } = self else {
             return Ok(None);
         };
         let shards = cluster.shards().to_vec();
@@ -198,7 +227,8 @@ impl<'a> Testbed<'a> {
         }
 
         let target = cluster.target(&layout, options)?;
-        let mut again = Self { options, host: Host::Local(layout, cluster), target, expected_keys };
+        let mut again =
+            Self { options, host: Host::Local(layout, cluster), target, expected_keys, is_compacted: false };
         let tally = again.verify("verify again");
         tally.print_samples();
         again.close();

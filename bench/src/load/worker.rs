@@ -9,7 +9,10 @@ use crate::load::workload::{KeyState, fill_value, key};
 use crate::measure::usage;
 use floe::{Call, Client, ReadError, WriteError};
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 /// How long a caller waits after a failed operation.
@@ -128,6 +131,8 @@ pub struct Worker<'a> {
     pub progress_timeout: ProgressTimeout,
     /// A buffer for building values. All callers share it, so it stays in the CPU cache.
     value: RefCell<Vec<u8>>,
+    /// Whether a call has asked to yield, which [`Self::read`] has put off until the operation is over.
+    is_yield_due: Cell<bool>,
 }
 
 impl<'a> Worker<'a> {
@@ -135,8 +140,8 @@ impl<'a> Worker<'a> {
     pub fn new(target: &'a Target, steps: &'a AtomicU64, window: Window, pacer: Option<Pacer>) -> Self {
         let value = RefCell::new(vec![0; target.payload]);
         let progress_timeout = ProgressTimeout::new(window.start, window.end - window.begin);
-        let (timers, tally) = Default::default();
-        Self { target, timers, tally, steps, window, pacer, progress_timeout, value }
+        let (timers, tally, is_yield_due) = Default::default();
+        Self { target, timers, tally, steps, window, pacer, progress_timeout, value, is_yield_due }
     }
 
     /// Runs one caller's loop until the phase ends. Each operation starts after the previous one has finished, and
@@ -160,6 +165,44 @@ impl<'a> Worker<'a> {
                 self.step();
                 self.record(operation, due, now);
             }
+            if self.pacer.is_some() {
+                self.record_stall(due, now);
+            }
+            if self.is_yield_due.get() {
+                self.yield_if_due().await;
+                now = Instant::now();
+            }
+        }
+    }
+
+    /// Awaits a read, but does not let it yield to the other callers if its result is ready.
+    ///
+    /// One ready call in 129 yields, so that a task cannot starve the others on its thread. With 1,024 callers that
+    /// never wait, that call would take as long as 132,000 others, and the tail latency would measure the benchmark's
+    /// own queue. So the caller yields after the operation instead, in [`Self::yield_if_due`].
+    pub async fn read<F: Future>(&self, call: F) -> F::Output {
+        let mut call = pin!(call);
+        if let Poll::Ready(output) = call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return output;
+        }
+        // A call that only wanted to yield is ready when it is polled again.
+        let mut has_waited = false;
+        let poll = |context: &mut Context<'_>| {
+            let poll = call.as_mut().poll(context);
+            has_waited |= poll.is_pending();
+            poll
+        };
+        let output = poll_fn(poll).await;
+        if !has_waited {
+            self.is_yield_due.set(true);
+        }
+        output
+    }
+
+    /// Lets the other callers run, if a read has asked for that. Call it between operations.
+    pub async fn yield_if_due(&self) {
+        if self.is_yield_due.take() {
+            self.timers.yield_now().await;
         }
     }
 
@@ -208,6 +251,13 @@ impl<'a> Worker<'a> {
         self.steps.store(self.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
+    /// Records an operation of an open loop as part of a stall, if it was late and was due in the measured window.
+    pub fn record_stall(&self, due: Instant, ended: Instant) {
+        if let Some(due_after) = due.checked_duration_since(self.window.begin) {
+            self.tally.borrow_mut().stalls.record(due_after, ended - due);
+        }
+    }
+
     /// Records a successful operation.
     ///
     /// Throughput counts the operations that completed within the measured window. In a closed loop, latency covers
@@ -242,6 +292,40 @@ mod tests {
         assert!(progress_timeout.has_expired(at(1010)));
         progress_timeout.renew(at(1011));
         assert!(progress_timeout.has_expired(at(1012)));
+    }
+
+    #[test]
+    fn callers_yield_between_operations_and_not_during_a_ready_read() {
+        let target = Target { clients: Vec::new(), leaders: Vec::new(), route: Route::Any, payload: 16 };
+        let start = Instant::now();
+        let steps = 0.into();
+        let window = Window { start, begin: start, end: start + Duration::from_millis(200) };
+        let worker = &Worker::new(&target, &steps, window, None);
+        let running = &Cell::new(None);
+        let turns = &RefCell::new(Vec::new());
+        let caller = |number: u32| {
+            worker.repeat(async move || {
+                running.set(Some(number));
+                let mut has_yielded = false;
+                let yield_once = |context: &mut Context<'_>| {
+                    if std::mem::replace(&mut has_yielded, true) {
+                        return Poll::Ready(());
+                    }
+                    context.waker().wake_by_ref();
+                    Poll::Pending
+                };
+                worker.read(poll_fn(yield_once)).await;
+                assert_eq!(running.get(), Some(number), "another caller ran during the operation");
+                turns.borrow_mut().push(number);
+                Ok(Operation::Get)
+            })
+        };
+        crate::load::executor::run((0..3).map(caller), &worker.timers);
+        let turns = turns.borrow();
+        assert!(
+            turns.iter().zip((0..3).cycle()).all(|(turn, expected)| *turn == expected),
+            "callers take turns"
+        );
     }
 
     #[test]

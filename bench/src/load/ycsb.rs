@@ -196,7 +196,7 @@ impl<'a> Caller<'a> {
     async fn read(&mut self, id: u32, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
         let (shard, before) = self.keys.ledger.begin_read(id);
         let call = worker.target.client(shard, &mut self.next_client).get_versioned(prefix::before(&key(id)));
-        let found = call.await.map_err(|error| worker.read_failed(&error))?;
+        let found = worker.read(call).await.map_err(|error| worker.read_failed(&error))?;
         let verdict = self.keys.ledger.end_read(id, before, found.as_ref());
         let order = found.map(|found| found.version);
         let describe = || format!("key {id} was {before:?}, but a read showed order {order:?}");
@@ -216,7 +216,7 @@ impl<'a> Caller<'a> {
         let options =
             ScanOptions::range(prefix::before(&start).into_owned(), prefix::range().end).limit(limit);
         let call = worker.target.client(ledger.begin_read(id).0, &mut self.next_client).scan(options);
-        let mut rows = call.await.map_err(|error| worker.read_failed(&error))?;
+        let mut rows = worker.read(call).await.map_err(|error| worker.read_failed(&error))?;
         for row in rows.iter_mut() {
             row.key.advance(prefix::get().len().min(row.key.len()));
         }

@@ -107,6 +107,16 @@ pub fn rss_bytes() -> u64 {
     status_bytes("self", "VmRSS:")
 }
 
+/// The resident memory of a process in bytes, or 0 if it no longer exists.
+pub fn rss_bytes_of(process: u32) -> u64 {
+    status_bytes(&process.to_string(), "VmRSS:")
+}
+
+/// The number of files and sockets that a process has open, or 0 if it no longer exists.
+pub fn open_files_of(process: u32) -> u64 {
+    std::fs::read_dir(format!("/proc/{process}/fd")).map_or(0, |files| files.count() as u64)
+}
+
 /// The peak resident memory of a process in bytes, or 0 if it no longer exists.
 pub fn peak_rss_bytes(process: u32) -> u64 {
     status_bytes(&process.to_string(), "VmHWM:")

@@ -11,14 +11,16 @@ mod report;
 mod sweep;
 
 pub use self::options::ClusterOptions;
-use self::options::Workload;
+use self::options::{Rate, Workload};
 use self::report::{PhaseReport, Report};
 use self::sweep::Sweep;
 use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
 use crate::common::text::{micros, whole};
-use crate::load::phase::{Job, PhasePlan};
+use crate::load::phase::{Job, PhaseOutcome, PhasePlan};
+use crate::load::stalls::Stall;
 use crate::load::testbed::{Host, Testbed};
+use crate::load::transactions::TransactionKind;
 use crate::load::ycsb::{Action, Distribution, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
@@ -38,6 +40,9 @@ const DROP_EVERY: Duration = Duration::from_millis(100);
 /// How often `cold-get` looks for new SSTables. Listing them for every eviction would cost 6 % of the phase's CPU
 /// time.
 const LIST_EVERY: Duration = Duration::from_secs(1);
+/// The longest warm-up and measurement of the closed loop that finds the peak for a rate such as `--rate 50%`.
+const PEAK_WARMUP_SECONDS: f64 = 2.0;
+const PEAK_SECONDS: f64 = 10.0;
 
 /// Runs the benchmark. Returns false if a value was lost or wrong, a phase completed no operations, or a soak check
 /// failed.
@@ -46,14 +51,22 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
         crate::common::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
     }
     options.setup.check_callers(options.concurrency)?;
+    if options.phases.contains(&Workload::TxUpdate) {
+        let shards = options.setup.shards.iter().copied().fold(0, u32::max);
+        let least = u64::from(options.concurrency) * (u64::from(shards) + 1);
+        if u64::from(options.setup.keys) < least {
+            return Err(BenchError::TooFewKeysPerShard { least });
+        }
+    }
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
         return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
     }
     let needs_local_cluster = options.soak.is_some()
         || options.phases.contains(&Workload::ColdGet)
+        || options.phases.contains(&Workload::TxUpdate)
         || options.setup.shards.len() > 1;
     if needs_local_cluster && options.setup.running.has_endpoints() {
-        return Err(BenchError::NeedsLocalCluster("--soak, cold-get or a sweep over --shards"));
+        return Err(BenchError::NeedsLocalCluster("--soak, cold-get, tx-update or a sweep over --shards"));
     }
 
     eprintln!("{:>14}  {}", "plan", plan(options));
@@ -154,6 +167,16 @@ fn phase(
     if workload != Workload::Put {
         testbed.load()?;
     }
+    let job = job(workload, options.distribution);
+    let mut peak = None;
+    let rate = match options.open_loop_rate() {
+        None => None,
+        Some(Rate::PerSecond(rate)) => Some(rate),
+        Some(Rate::OfPeak(share)) => Some(share * peak.insert(measure_peak(testbed, job, options)?).rate()),
+    };
+    if options.compact {
+        testbed.compact()?;
+    }
     if let Some(start_at) = options.start_at
         && let Ok(now) = UNIX_EPOCH.elapsed()
         && let Some(wait) = Duration::from_secs(start_at).checked_sub(now)
@@ -162,8 +185,6 @@ fn phase(
         std::thread::sleep(wait);
     }
 
-    let job = job(workload, options.distribution);
-    let rate = options.open_loop_rate();
     let plan =
         PhasePlan { rate, ..PhasePlan::new(job, options.concurrency, options.warmup, options.seconds) };
     let dirs = if let Host::Local(layout, _) = &testbed.host { layout.dirs().to_vec() } else { Vec::new() };
@@ -188,13 +209,57 @@ fn phase(
     };
     keep_cold(Duration::ZERO);
 
-    let outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {
+    let mut outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {
         keep_cold(elapsed);
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
     });
+    if let Some(peak) = &peak {
+        outcome.tally.add_checks(&peak.tally);
+    }
+    print_warnings(&outcome, options);
     let soak = sampler.map(Sampler::finish).inspect(print_verdict);
     page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
-    Ok(PhaseReport::new(workload, job, testbed.host.nodes().driver(), options, &outcome, soak))
+    let report = PhaseReport::new(workload, &plan, testbed.host.nodes().driver(), options, &outcome, soak);
+    Ok(PhaseReport { peak_per_second: peak.as_ref().map(PhaseOutcome::rate), ..report })
+}
+
+/// Runs the job in a closed loop.
+fn measure_peak(
+    testbed: &mut Testbed<'_>,
+    job: Job,
+    options: &ClusterOptions,
+) -> Result<PhaseOutcome, BenchError> {
+    let seconds = options.seconds.min(PEAK_SECONDS);
+    let plan = PhasePlan::new(job, options.concurrency, options.warmup.min(PEAK_WARMUP_SECONDS), seconds);
+    let outcome = testbed.measure("peak", &plan);
+    if outcome.tally.ops() == 0 {
+        return Err(BenchError::NothingDone { seconds });
+    }
+    Ok(outcome)
+}
+
+/// Prints every stall, and warns if the phase has run out of compacted rows.
+fn print_warnings(outcome: &PhaseOutcome, options: &ClusterOptions) {
+    let began = outcome.began.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    for &Stall { seconds, length_seconds, latency_max_seconds, operations } in outcome.tally.stalls.as_slice()
+    {
+        // The time of day helps to find the stall in the nodes' log output.
+        let time = (began + seconds) as u64;
+        let time = format!("{:02}:{:02}:{:02} UTC", time / 3600 % 24, time / 60 % 60, time % 60);
+        let length = micros(length_seconds * 1e6);
+        let worst = micros(latency_max_seconds * 1e6);
+        eprintln!(
+            "{:>14}  at {seconds:.1} s ({time}) for {length}: {operations} operations were late, by up to {worst}",
+            "stall"
+        );
+    }
+    let rewrites = outcome.tally.rewrites;
+    if options.compact && rewrites > 0 {
+        eprintln!(
+            "{:>14}  {rewrites} operations used rows that the phase had already written; raise --keys",
+            "WARNING"
+        );
+    }
 }
 
 /// Returns the job for a workload. `chosen` overrides the default key distribution of a YCSB workload.
@@ -211,6 +276,10 @@ fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
         Workload::Insert => ycsb(0, Action::Read, Action::Insert),
         Workload::Get | Workload::ColdGet => Job::Work { reads_percent: 100 },
         Workload::Mixed => Job::Work { reads_percent: 90 },
+        Workload::TxGets => Job::Transactions(TransactionKind::Gets),
+        Workload::TxGetMany => Job::Transactions(TransactionKind::GetMany),
+        Workload::TxUpdate => Job::Transactions(TransactionKind::Update),
+        Workload::Conditional => Job::Transactions(TransactionKind::ConditionalPut),
         Workload::YcsbA => ycsb(50, Action::Read, Action::Update),
         Workload::YcsbB => ycsb(95, Action::Read, Action::Update),
         Workload::YcsbC => ycsb(100, Action::Read, Action::Update),

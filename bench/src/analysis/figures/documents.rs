@@ -7,7 +7,7 @@ use super::jobs::JOBS;
 use super::peers;
 use super::results::{Origin, Results};
 use super::scaling::SERIES;
-use super::tables::{Column, HEADLINE, Row, TABLES, Table};
+use super::tables::{Column, HALF_LOAD, HEADLINE, Row, TABLES, Table, count, micros};
 use crate::common::error::BenchError;
 use crate::load::phase::Point;
 use crate::report::page::Page;
@@ -38,7 +38,11 @@ pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)
     let medians = |table: &Table| (table.name, markdown(&cells(table, results, Detail::Median), "---:"));
     let mut performance = vec![medians(&HEADLINE), ("method", markdown(&method(results), "---"))];
     performance.extend(TABLES.iter().map(medians));
-    let appendix = [("jobs", markdown(&jobs(results), "---")), ("ranges", ranges(results))];
+    let appendix = [
+        ("jobs", markdown(&jobs(results), "---")),
+        ("stalls", markdown(&stalls(results), "---:")),
+        ("ranges", ranges(results)),
+    ];
 
     let mut files = vec![
         replace_blocks(root.join("README.md"), &[medians(&HEADLINE)])?,
@@ -181,11 +185,35 @@ fn method(results: &Results) -> Cells {
     ]
 }
 
+/// Lists the stalls of the open loop at half of the peak.
+fn stalls(results: &Results) -> Cells {
+    let mut lines = vec![["began after", "length", "highest latency", "late puts"].map(String::from).into()];
+    let run = results.of(HALF_LOAD).first();
+    for stall in run.and_then(|run| run["phases"][0]["stalls"].as_array()).into_iter().flatten() {
+        let number = |name: &str| stall[name].as_f64().unwrap_or(0.0);
+        lines.push(vec![
+            format!("{:.1} s", number("seconds")),
+            micros(number("length_seconds") * 1e6),
+            micros(number("latency_max_seconds") * 1e6),
+            count(number("operations")),
+        ]);
+    }
+    if lines.len() == 1 {
+        lines.push(
+            [if run.is_some() { "no stall" } else { "not measured" }, "", "", ""].map(String::from).into(),
+        );
+    }
+    lines
+}
+
 fn jobs(results: &Results) -> Cells {
     let rows = JOBS.iter().map(|job| {
         let runs =
             results.skipped.get(job.name).cloned().unwrap_or_else(|| results.of(job.name).len().to_string());
-        vec![job.name.into(), format!("`floe-bench {}`", job.line), runs]
+        // Show what was measured, even if the job's command has changed since.
+        let recorded = results.of(job.name).first().and_then(|run| run["command"].as_str());
+        let command = recorded.map_or_else(|| format!("floe-bench {}", job.line), String::from);
+        vec![job.name.into(), format!("`{command}`"), runs]
     });
     [["job", "command", "runs"].map(String::from).into()].into_iter().chain(rows).collect()
 }
@@ -194,6 +222,7 @@ fn jobs(results: &Results) -> Cells {
 mod tests {
     use super::*;
     use crate::analysis::figures::tables::PEERS;
+    use crate::load::stalls::Stall;
     use serde_json::json;
 
     fn root() -> &'static Path {
@@ -230,6 +259,17 @@ mod tests {
             let prose = |text: &str| String::from_iter(text.lines().filter(|line| !line.starts_with('|')));
             assert_eq!(prose(text), prose(&fs::read_to_string(path).unwrap()));
         }
+    }
+
+    #[test]
+    fn appendix_lists_the_time_and_length_of_every_stall() {
+        let mut results = Results::default();
+        assert_eq!(stalls(&results)[1][0], "not measured");
+        results.runs.insert(HALF_LOAD.into(), vec![json!({"phases": [{}]})]);
+        assert_eq!(stalls(&results)[1][0], "no stall");
+        let stall = Stall { seconds: 12.34, length_seconds: 0.25, latency_max_seconds: 0.125, operations: 7 };
+        results.runs.insert(HALF_LOAD.into(), vec![json!({"phases": [{"stalls": [stall, stall]}]})]);
+        assert_eq!(stalls(&results)[1..], [["12.3 s", "250 ms", "125 ms", "7"]; 2]);
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! The jobs that `figures` runs. Each one is a `floe-bench` command line.
 
-/// A benchmark command, which runs once in each pass.
+/// A job of at least this many seconds runs only in the first pass. It is long enough to average out the machine's
+/// noise.
+const LONG_SECONDS: u32 = 300;
+
+/// A benchmark command, which runs once in each pass unless it is long.
 pub struct Job {
     pub name: &'static str,
     /// The approximate duration of one run on two CPUs.
@@ -14,7 +18,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 
 /// The jobs, in the order in which a pass runs them. Jobs that are compared with each other are close together, so
 /// that they see similar conditions.
-pub const JOBS: [Job; 35] = [
+pub const JOBS: [Job; 45] = [
     job("floor", 3, "put-floor --seconds 2"),
     job("puts", 24, "cluster --phases put --seconds 20"),
     job("inserts", 20, "cluster --phases insert --seconds 10"),
@@ -22,6 +26,7 @@ pub const JOBS: [Job; 35] = [
     job("system-allocator", 7, "cluster --phases put --system-allocator --seconds 3"),
     job("half-gets", 8, "cluster --phases a --distribution uniform --seconds 3"),
     job("gets", 12, "cluster --phases get,mixed --seconds 3"),
+    job("gets-route-any", 8, "cluster --phases get --route any --seconds 3"),
     job("memory-store", 13, "cluster --store memory --phases put,get --seconds 3"),
     job("1kib", 10, "cluster --phases put --payload 1024 --seconds 5"),
     job("8192-callers", 9, "cluster --phases put --payload 16 --concurrency 8192 --seconds 5"),
@@ -33,10 +38,13 @@ pub const JOBS: [Job; 35] = [
     job("epoll", 8, "cluster --phases put --concurrency 1 --keys 10000 --seconds 3 --driver epoll"),
     job("remote", 12, "cluster --remote --phases put,get --seconds 3"),
     job("tls", 12, "cluster --remote --phases put,get --seconds 3 --tls"),
+    job("16-clients", 12, "cluster --remote --clients 16 --phases put,get --seconds 3"),
+    job("256-clients", 14, "cluster --remote --clients 256 --phases put,get --seconds 3"),
     job("redis", 8, "peer redis --seconds 2"),
     job("etcd", 10, "peer etcd --seconds 3"),
     job("rocksdb", 15, "peer librocksdb --keys 3000000 --seconds 3"),
-    job("tables", 80, "tables --seconds 3 --warmup 2"),
+    // The three nodes cache different rows, so each gets a third of RocksDB's block cache.
+    job("tables", 90, "tables --compact --set store.cache_bytes=21MiB --seconds 3 --warmup 2"),
     job("fio", 9, "peer fio --keys 3000000 --seconds 3"),
     job("1000-shards", 8, "cluster --shards 1000 --phases put --seconds 3"),
     job("shards", 22, "cluster --shards 10000 --phases put,get --seconds 4"),
@@ -45,11 +53,18 @@ pub const JOBS: [Job; 35] = [
     job("idle", 28, "idle --shards 1,10000 --seconds 4"),
     job("bank", 10, "bank --seconds 8 --audit-every 0"),
     job("bank-one-caller", 3, "bank --accounts 10000 --concurrency 1 --seconds 2 --audit-every 0"),
+    job("bank-remote", 10, "bank --remote --seconds 8 --audit-every 0"),
+    job("tx-gets", 12, "cluster --phases tx-gets,tx-get-many --route any --seconds 3"),
+    job("tx-gets-remote", 12, "cluster --phases tx-gets,tx-get-many --remote --seconds 3"),
+    job("flushed-rows", 35, "cluster --phases conditional,tx-update --compact --keys 500000 --seconds 3"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
     job("merge", 17, "merge --shards 100"),
     job("elastic", 63, "elastic --megabytes 120 --shards 12 --quiet 3 --move-megabytes 250"),
     job("import", 20, "import --rows 1500000 --fit-shards --kill-every 0"),
+    job("half-load", 320, "cluster --phases put --mode open --rate 50% --seconds 300"),
+    job("long-inserts", 600, "cluster --phases insert --warmup 240 --seconds 60"),
+    job("long-inserts-shards", 450, "cluster --phases insert --shards 10000 --warmup 240 --seconds 60"),
 ];
 
 impl Job {
@@ -77,6 +92,11 @@ impl Job {
         }
         words.extend(tiny.split(' '));
         words
+    }
+
+    /// How many of `passes` passes include the job.
+    pub fn runs_in(&self, passes: usize) -> usize {
+        if self.seconds >= LONG_SECONDS { passes.min(1) } else { passes }
     }
 
     /// Whether the job needs the `floe` binary, because it runs nodes as child processes.

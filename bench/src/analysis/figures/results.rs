@@ -50,9 +50,9 @@ impl Results {
         self.runs.get(job).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the job has fewer than `runs` runs, and wasn't skipped.
-    pub fn needs_more_runs(&self, job: &Job, runs: usize) -> bool {
-        self.of(job.name).len() < runs && !self.skipped.contains_key(job.name)
+    /// Whether the job has fewer runs than `passes` passes give it, and wasn't skipped.
+    pub fn needs_more_runs(&self, job: &Job, passes: usize) -> bool {
+        self.of(job.name).len() < job.runs_in(passes) && !self.skipped.contains_key(job.name)
     }
 
     /// Returns the minimum, median and maximum of a metric over a job's runs, or `None` if no run has it.

@@ -91,6 +91,9 @@ const fn column(title: &'static str, pointer: &'static str, unit: Option<Unit>) 
     Column { title, pointer, unit }
 }
 
+/// The job whose stalls are listed.
+pub const HALF_LOAD: &str = "half-load";
+
 pub const FIRST: &str = "/phases/0";
 const SECOND: &str = "/phases/1";
 const THIRD: &str = "/phases/2";
@@ -111,14 +114,22 @@ pub const HEADLINE: Table = Table {
         row("**puts**, synced on a majority; 1,024 callers in the nodes' process", "puts", FIRST),
         row("**inserts** of new, random keys, otherwise the same", "inserts", FIRST),
         row("**puts from 64 callers**", "64-callers", FIRST),
-        row("**gets from memory**: lease reads of 14 MB; 1,024 callers in the nodes' process", "gets", FIRST),
+        row(
+            "**gets from memory**: lease reads of 14 MB; 1,024 callers in the leader's process",
+            "gets",
+            FIRST,
+        ),
+        row("the same gets, entering at **any of the three nodes**", "gets-route-any", FIRST),
         row(
             "**gets from SSTables**: 432 MB in the page cache; 256 callers in the nodes' process",
             "tables",
             FIRST,
         ),
         row("**remote gets** of 14 MB; 1,024 callers of one client, over loopback TCP", "remote", SECOND),
+        row("the same gets from **16 clients**", "16-clients", SECOND),
         row("**transactions** that read and write two rows in two shards; 1,024 callers", "bank", ""),
+        row("**remote transactions**: the same from one client", "bank-remote", ""),
+        row("**remote read-only transactions** of ten gets", "tx-gets-remote", FIRST),
         row("**10,000 shards**: puts as above, all shards in use", "shards", FIRST),
     ],
 };
@@ -148,7 +159,7 @@ pub const PEERS: [(&str, &[Row]); 3] = [
 ];
 
 /// The tables in `docs/src/performance.md`. Its appendix repeats them with their ranges.
-pub const TABLES: [Table; 16] = [
+pub const TABLES: [Table; 20] = [
     Table {
         name: "puts",
         title: "Puts",
@@ -165,11 +176,35 @@ pub const TABLES: [Table; 16] = [
         ],
     },
     Table {
+        name: "sustained",
+        title: "The last of five minutes",
+        columns: RATES,
+        rows: &[
+            row("inserts into 48 shards", "long-inserts", FIRST),
+            row("inserts into 10,000 shards", "long-inserts-shards", FIRST),
+        ],
+    },
+    Table {
+        name: "tail",
+        title: "Tail latency",
+        columns: &[
+            PER_SECOND,
+            PER_CPU_SECOND,
+            P50,
+            P99,
+            column("p99.9", "/latency_us/p999", Some(micros)),
+            column("maximum", "/latency_us/max", Some(micros)),
+            column("stalls", "/stall_count", None),
+        ],
+        rows: &[row("puts at half of the peak", HALF_LOAD, FIRST)],
+    },
+    Table {
         name: "memory",
         title: "Gets from memory",
         columns: RATES,
         rows: &[
             row("gets", "gets", FIRST),
+            row("gets that enter at any node", "gets-route-any", FIRST),
             row("gets with `store.kind = \"memory\"`", "memory-store", SECOND),
             row("nine gets to one put", "gets", SECOND),
             row("one get to one put", "half-gets", FIRST),
@@ -208,10 +243,14 @@ pub const TABLES: [Table; 16] = [
         rows: &[
             row("puts", "remote", FIRST),
             row("puts with TLS", "tls", FIRST),
+            row("puts of 16 clients", "16-clients", FIRST),
+            row("puts of 256 clients", "256-clients", FIRST),
             row("*etcd: puts*", "etcd", FIRST),
             row("*Redis, not replicated: `SET`*", "redis", FIRST),
             row("gets", "remote", SECOND),
             row("gets with TLS", "tls", SECOND),
+            row("gets of 16 clients", "16-clients", SECOND),
+            row("gets of 256 clients", "256-clients", SECOND),
             row("*etcd: gets*", "etcd", SECOND),
             row("*Redis, not replicated: `GET`*", "redis", SECOND),
         ],
@@ -267,11 +306,33 @@ pub const TABLES: [Table; 16] = [
             PER_SECOND,
             PER_CPU_SECOND,
             P50,
+            P99,
             column("p50 of the commit alone", "/commit_us/p50", Some(micros)),
         ],
         rows: &[
             row("transfers, 1,024 callers", "bank", ""),
+            row("transfers, 1,024 callers of a remote client", "bank-remote", ""),
             row("transfers, one caller", "bank-one-caller", ""),
+        ],
+    },
+    Table {
+        name: "read-only",
+        title: "Read-only transactions",
+        columns: RATES,
+        rows: &[
+            row("ten gets, embedded in one of the three nodes", "tx-gets", FIRST),
+            row("the same with `get_many`", "tx-gets", SECOND),
+            row("ten gets, from a remote client", "tx-gets-remote", FIRST),
+            row("the same with `get_many`", "tx-gets-remote", SECOND),
+        ],
+    },
+    Table {
+        name: "flushed",
+        title: "Updates of rows in SSTables",
+        columns: RATES,
+        rows: &[
+            row("a get and a conditional put", "flushed-rows", FIRST),
+            row("a transaction on two rows of one shard", "flushed-rows", SECOND),
         ],
     },
     Table {

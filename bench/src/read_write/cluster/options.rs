@@ -16,19 +16,22 @@ pub struct ClusterOptions {
     /// closed: a caller starts its next operation when the previous one completes; open: operations start at --rate
     #[arg(long, value_enum, default_value_t = Mode::Closed)]
     pub mode: Mode,
-    /// Operations per second with --mode open; latency is measured from each operation's scheduled start
-    #[arg(long, required_if_eq("mode", "open"), value_parser = positive)]
-    pub rate: Option<f64>,
+    /// Operations per second with --mode open, or a share of the peak such as 50%, which a closed loop measures before
+    /// each phase; latency is measured from each operation's scheduled start
+    #[arg(long, required_if_eq("mode", "open"), value_parser = rate)]
+    pub rate: Option<Rate>,
     /// Seconds to measure in each phase
     #[arg(long, default_value = "10", value_parser = positive)]
     pub seconds: f64,
     /// Warm-up seconds at the start of each phase, which are verified but not measured
     #[arg(long, default_value = "1", value_parser = not_negative)]
     pub warmup: f64,
-    /// Phases to run, in order: put, insert, get, cold-get, mixed (nine reads per write), or YCSB workloads (a means
-    /// ycsb-a)
+    /// Phases to run, in order; a means ycsb-a
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,mixed")]
     pub phases: Vec<Workload>,
+    /// Compact all rows into SSTables before each phase, so that it starts with empty memtables
+    #[arg(long, conflicts_with = "endpoints")]
+    pub compact: bool,
     /// Key distribution for YCSB workloads [default: latest in D, zipfian in the others]
     #[arg(long, value_enum)]
     pub distribution: Option<Distribution>,
@@ -48,11 +51,26 @@ pub struct ClusterOptions {
 
 impl ClusterOptions {
     /// The target rate. It is `None` in a closed loop, which ignores `--rate`.
-    pub fn open_loop_rate(&self) -> Option<f64> {
+    pub fn open_loop_rate(&self) -> Option<Rate> {
         match self.mode {
             Mode::Open => self.rate,
             Mode::Closed => None,
         }
+    }
+}
+
+/// The target rate of an open loop.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Rate {
+    PerSecond(f64),
+    /// A fraction of the rate that the same callers reach in a closed loop.
+    OfPeak(f64),
+}
+
+fn rate(text: &str) -> Result<Rate, String> {
+    match text.strip_suffix('%') {
+        Some(percent) => Ok(Rate::OfPeak(positive(percent)? / 100.0)),
+        None => Ok(Rate::PerSecond(positive(text)?)),
     }
 }
 
@@ -70,6 +88,14 @@ pub enum Workload {
     ColdGet,
     /// Nine reads per write.
     Mixed,
+    /// Read-only transactions of ten gets, one after another.
+    TxGets,
+    /// Read-only transactions that read ten rows with one `get_many`.
+    TxGetMany,
+    /// Transactions that read and write two rows of one shard; see --compact.
+    TxUpdate,
+    /// A get, and then a put on the condition that the row is unchanged; see --compact.
+    Conditional,
     /// YCSB A: 50 % reads, 50 % updates.
     #[value(aliases = ["a", "A", "workloada"])]
     YcsbA,

@@ -5,8 +5,9 @@ use super::options::{ClusterOptions, Mode, Workload};
 use crate::common::setup::{Route, Store};
 use crate::common::text::{optional_micros, table_row, whole};
 use crate::load::nodes::Counters;
-use crate::load::phase::{Job, PhaseOutcome, Point};
+use crate::load::phase::{Job, PhaseOutcome, PhasePlan, Point};
 use crate::load::prefix;
+use crate::load::stalls::Stall;
 use crate::load::tally::{ErrorKind, Tally};
 use crate::load::testbed::ReopenCheck;
 use crate::load::workload::KEY_LEN;
@@ -18,7 +19,7 @@ use crate::measure::soak::Soak;
 use crate::report::ReportHeader;
 use crate::report::raw_results::RawResults;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The results of one run of the cluster benchmark.
 #[derive(Serialize)]
@@ -71,6 +72,12 @@ pub struct PhaseReport {
     pub mode: Mode,
     /// The target rate of an open loop.
     pub offered_per_second: Option<f64>,
+    /// The rate of the closed loop of which the target rate is a share, with a rate such as `--rate 50%`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peak_per_second: Option<f64>,
+    /// Whether the phase began with all rows in SSTables. It is omitted when false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compacted: bool,
     /// How the node that received each request was chosen.
     pub route: Route,
     /// Clients that connected over TCP, with `--remote`.
@@ -108,6 +115,17 @@ pub struct PhaseReport {
     /// Open-loop operations that were due but never started, because all callers were busy.
     #[serde(rename = "unserved")]
     pub never_started: u64,
+    /// The number of stalls, in an open loop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stall_count: Option<usize>,
+    /// The periods in which the operations of an open loop took more than 100 ms.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalls: Vec<Stall>,
+    /// The conditional writes and transactions on rows that the phase had already written. It is omitted when 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rewrites: Option<u64>,
+    /// How much the nodes' counters of flushes, compactions and checkpoints rose, by the name of the metric.
+    pub background: BTreeMap<&'static str, u64>,
     /// Synced writes per second, summed over all WALs.
     pub wal_writes_per_second: f64,
     /// Raft log entries per WAL write. Each put produces one entry on every replica.
@@ -148,7 +166,7 @@ impl PhaseReport {
     /// Builds the report of a phase from its options and its outcome.
     pub fn new(
         workload: Workload,
-        job: Job,
+        plan: &PhasePlan,
         driver: String,
         options: &ClusterOptions,
         outcome: &PhaseOutcome,
@@ -162,7 +180,7 @@ impl PhaseReport {
         let checks = tally.scan_checks.as_secs_f64();
         Self {
             workload,
-            distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
+            distribution: if let Job::Ycsb(mix) = plan.job { Some(mix.distribution) } else { None },
             durability: "synced",
             driver,
             store: options.setup.store,
@@ -176,7 +194,9 @@ impl PhaseReport {
             concurrency: options.concurrency,
             client_threads: options.setup.client_threads(options.concurrency as usize),
             mode: options.mode,
-            offered_per_second: options.open_loop_rate(),
+            offered_per_second: plan.rate,
+            peak_per_second: None,
+            compacted: options.compact,
             route: options.setup.route,
             remote_clients: options.setup.remote_clients(),
             tls: options.setup.tls,
@@ -198,9 +218,13 @@ impl PhaseReport {
             put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
             get_latency_us: (!tally.gets.is_empty()).then(|| latency(&tally.gets)),
             never_started: tally.never_started.len(),
+            stall_count: plan.rate.map(|_| tally.stalls.as_slice().len()),
+            stalls: tally.stalls.as_slice().to_vec(),
+            rewrites: (tally.rewrites > 0).then_some(tally.rewrites),
+            background: wal.background.clone(),
             wal_writes_per_second: ratio(wal.writes, seconds).unwrap_or(0.0),
             entries_per_wal_write: ratio(wal.entries, wal.writes as f64),
-            wal_bytes_per_user_byte: bytes_per_user_byte(wal, tally, options),
+            wal_bytes_per_user_byte: bytes_per_user_byte(wal, tally, workload, options),
             wal_write_us: latency(&wal.latency),
             apply_us: latency(&wal.apply),
             elections: wal.elections(),
@@ -232,11 +256,15 @@ fn ratio(count: u64, per: f64) -> Option<f64> {
     (per > 0.0).then(|| count as f64 / per)
 }
 
-fn bytes_per_user_byte(wal: &Counters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
-    ratio(
-        wal.bytes,
-        tally.puts_done as f64 * ((prefix::get().len() + KEY_LEN) as f64 + f64::from(options.setup.payload)),
-    )
+fn bytes_per_user_byte(
+    wal: &Counters,
+    tally: &Tally,
+    workload: Workload,
+    options: &ClusterOptions,
+) -> Option<f64> {
+    let rows = tally.puts_done * if workload == Workload::TxUpdate { 2 } else { 1 };
+    let row_bytes = (prefix::get().len() + KEY_LEN) as f64 + f64::from(options.setup.payload);
+    ratio(wal.bytes, rows as f64 * row_bytes)
 }
 
 impl Report {
@@ -271,10 +299,18 @@ pub fn metric_rows(phases: &[&PhaseReport]) -> String {
     row("latency p99", &|phase| optional_micros(phase.latency_us.p99));
     row("latency p99.9", &|phase| optional_micros(phase.latency_us.p999));
     row("latency max", &|phase| optional_micros(phase.latency_us.max));
+    if phases.iter().any(|phase| phase.stall_count.is_some()) {
+        row("stalls above 100 ms", &|phase| phase.stalls.len().to_string());
+    }
     row("synced WAL writes/s", &|phase| whole(phase.wal_writes_per_second));
     row("WAL write p50", &|phase| optional_micros(phase.wal_write_us.p50));
+    row("WAL write max", &|phase| optional_micros(phase.wal_write_us.max));
     row("entries per WAL write", &|phase| optional(phase.entries_per_wal_write));
     row("WAL bytes per user byte", &|phase| optional(phase.wal_bytes_per_user_byte));
+    let has_risen = |(name, count): (&&'static str, &u64)| (*count > 0).then_some(*name);
+    for name in BTreeSet::from_iter(phases.iter().flat_map(|phase| &phase.background).filter_map(has_risen)) {
+        row(name, &|phase| phase.background.get(name).map_or("-".into(), |count| whole(*count as f64)));
+    }
     row("apply p99.9", &|phase| optional_micros(phase.apply_us.p999));
     row("apply max", &|phase| optional_micros(phase.apply_us.max));
     row("disk bytes read per op", &|phase| phase.disk_bytes_per_op.map_or("-".into(), whole));
