@@ -433,6 +433,9 @@ impl Engine {
             background.apply_latency().add_to(&mut sum.apply_latency);
             sum.write_buffer_bytes = background.write_buffer_bytes();
             StoreMetrics {
+                flushes: sum.store_flushes,
+                compactions: sum.store_compactions,
+                checkpoints: sum.store_checkpoints,
                 flushed_bytes: sum.store_flushed_bytes,
                 compacted_bytes: sum.store_merged_bytes,
                 compactions_failed: sum.store_merges_failed,

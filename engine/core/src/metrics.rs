@@ -305,6 +305,12 @@ numbers! {
         counter store_cache_misses,
         /// Gets and pages, linearizable or stale, that were served from a published view without a request to a core.
         counter view_reads,
+        /// Flushes of a shard's memtables to SSTables.
+        counter store_flushes,
+        /// Compactions that have finished.
+        counter store_compactions,
+        /// Times that a small memtable was saved inside its shard's snapshot instead of being flushed.
+        counter store_checkpoints,
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) struct Compactors {
     urgent: Mutex<BTreeSet<u64>>,
     /// The trees that may be compacted, by number.
     watched: Mutex<BTreeMap<u64, Weak<TreeHandle>>>,
+    pub(super) completions: AtomicU64,
     pub(super) failures: AtomicU64,
 }
 
@@ -48,6 +49,7 @@ impl Compactors {
             urgent_threads: Pool::new("floe-catch-up", threads),
             urgent: Mutex::default(),
             watched: Mutex::default(),
+            completions: AtomicU64::new(0),
             failures: AtomicU64::new(0),
         })
     }
@@ -147,7 +149,10 @@ impl Compactors {
         let started_at = environment::now();
         let step = tree_handle.compact();
         match &step {
-            Ok(CompactionStep::Done) => self.queue.add(tree_handle),
+            Ok(CompactionStep::Done) => {
+                self.completions.fetch_add(1, Ordering::Relaxed);
+                self.queue.add(tree_handle);
+            }
             Ok(CompactionStep::Idle) => {}
             Ok(CompactionStep::Blocked) => self.queue.defer(tree_handle, RETRY_AFTER),
             Err(_) if self.have_stopped() => {}

@@ -27,6 +27,7 @@ use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::cmp::Ordering;
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A pending flush. Writing it as a `Dump` performs the flush and then outputs the snapshot's body.
 pub(super) struct TreeFlush {
@@ -54,6 +55,7 @@ impl TreeFlush {
         let bytes = FlushWriter::flush(tree, &memtable.ranges().to_vec(), head, |writer| {
             write_memtable(&memtable, &self.head.descriptor.range, writer)
         })?;
+        self.stores.flushes.fetch_add(1, Relaxed);
         tracing::debug!(
             shard = self.head.shard.0, index = self.head.mark.index,
             dir = %self.stores.path(self.tree_handle.number()), bytes,

@@ -40,6 +40,7 @@ use floe_shard::{
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// One in this many commands is timed, because timing costs as much as a small command. The number is prime so that
 /// the samples do not align with the batches in which rows enter the memtable.
@@ -424,6 +425,7 @@ impl StateMachine for LsmStore {
         }
 
         self.applied_bytes = 0;
+        self.stores.checkpoints.fetch_add(1, Relaxed);
         Some(Box::new(Checkpoint {
             hash: self.hash,
             index: head.mark.index,

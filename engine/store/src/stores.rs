@@ -49,6 +49,8 @@ pub struct Stores {
     write_buffer: Arc<WriteBuffer>,
     /// The time taken to apply a sample of the commands, in nanoseconds.
     apply_latency: Latency,
+    pub(super) flushes: AtomicU64,
+    pub(super) checkpoints: AtomicU64,
     next: AtomicU64,
     /// Trees that existed at startup and that no snapshot has referred to yet.
     strays: Mutex<BTreeSet<u64>>,
@@ -71,6 +73,9 @@ pub struct Stores {
 /// The metrics of a node's store. The descriptions of the `store_*` metrics explain the fields.
 #[derive(Default)]
 pub struct StoreMetrics {
+    pub flushes: u64,
+    pub compactions: u64,
+    pub checkpoints: u64,
     pub flushed_bytes: u64,
     pub compacted_bytes: u64,
     pub compactions_failed: u64,
@@ -128,6 +133,8 @@ impl Stores {
             shared,
             write_buffer,
             apply_latency: Latency::default(),
+            flushes: AtomicU64::new(0),
+            checkpoints: AtomicU64::new(0),
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
             strays: Mutex::new(strays),
             deallocator: Pool::new("floe-free", 1),
@@ -360,6 +367,9 @@ impl BackgroundGuard {
         let [flushed_bytes, merged_bytes] = self.stores.shared.limiter.written();
         let (cache_hits, cache_misses) = cache.lookups();
         StoreMetrics {
+            flushes: self.stores.flushes.load(Ordering::Relaxed),
+            compactions: self.stores.compactors.completions.load(Ordering::Relaxed),
+            checkpoints: self.stores.checkpoints.load(Ordering::Relaxed),
             flushed_bytes,
             compacted_bytes: merged_bytes,
             compactions_failed: self.stores.compactors.failures.load(Ordering::Relaxed),

@@ -17,6 +17,7 @@ const TESTED_ELSEWHERE: &[(&str, &str)] = &[
     ("replicas_checked", "storage::checks"),
     ("replicas_repaired", "storage::damage"),
     ("replicas_standing", "storage::damage"),
+    ("store_checkpoints", "storage::many_shards"),
     ("store_merges_failed", "disk_faults"),
     ("transaction_retries", "transactions::contention"),
     ("ttl_deleted_rows", "data::expiry"),
@@ -87,7 +88,8 @@ fn every_metric_increases_under_matching_load() {
 
     let by_writes = "requests requests_pending forwarded proposals commits applied wal_writes wal_bytes wal_entries \
         wal_queued_bytes wal_disk_bytes log_memory_bytes write_buffer_bytes frames_sent bytes_sent frames_received turns \
-        store_flushed_bytes store_merged_bytes store_backlog_bytes store_disk_bytes store_runs_max";
+        store_flushes store_compactions store_flushed_bytes store_merged_bytes store_backlog_bytes store_disk_bytes \
+        store_runs_max";
     covered.assert_raised_by(&cluster, by_writes, || {
         for node in 1..=3 {
             put_rows(&cluster.client(node));
