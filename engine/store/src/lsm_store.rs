@@ -6,10 +6,11 @@
 //! (`view.rs`).
 //!
 //! A conditional write may need a row from disk. For example, suppose that a command requires key `k` to have
-//! version 7. If no memtable knows `k` and no filter in memory rules it out, `apply` returns `Pending` without
+//! version 7. If neither the memtables nor the caches know `k` (`cached_reads.rs`), `apply` returns `Pending` without
 //! changing anything. A background job then reads `k`, and the command is applied again with the result
 //! ([`Fetched`]).
 
+mod cached_reads;
 mod internals;
 mod preread;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use floe_shard::{
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// One in this many commands is timed, because timing costs as much as a small command. The number is prime so that
@@ -80,6 +82,8 @@ pub struct LsmStore {
     /// The counter values that the last batch computed.
     sums: Sums,
     fetched: Fetched,
+    /// See [`StoreInternals::blocks_read`]. Only the core uses it.
+    blocks_read: AtomicU32,
     /// Whether this store is a backup's copy of a shard. It is never compacted, because that would duplicate all
     /// the SSTables that it shares with the shard.
     is_frozen: bool,
@@ -112,6 +116,7 @@ impl LsmStore {
             range: KeyRange::all(),
             sums: Sums::default(),
             fetched: Fetched::default(),
+            blocks_read: AtomicU32::new(0),
             is_frozen: false,
             has_failed_flush: false,
             has_urgent_debt: false,
@@ -185,20 +190,7 @@ impl LsmStore {
         if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
-        // Evaluate the conditions from memory only. A key that cannot be resolved there makes the command
-        // `Pending`.
-        let Self { active, sealed, tree_handle, fetched, .. } = self;
-        let evaluated = fetched.judge(batch, |key| {
-            let key = key.to_bytes();
-            let in_sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
-            let in_memtables = active.lock().drained().get(&key).or_else(in_sealed);
-            if in_memtables.is_some() {
-                return in_memtables;
-            }
-            let is_absent = tree_handle.tables().is_none_or(|tables| tables.filters_rule_out(&key));
-            is_absent.then_some(None)
-        });
-        let sums = match evaluated {
+        let sums = match self.evaluate_conditions(batch) {
             Ok(sums) => sums,
             Err(result) => return result,
         };

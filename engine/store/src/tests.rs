@@ -18,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+mod cached_reads;
 mod checkpoints;
 mod disk_space;
 mod failures;
@@ -284,7 +285,9 @@ fn pending_command_needs_one_fetch_despite_concurrent_flush() {
     let at = Mark::new(1, 3);
     let range = KeyRange::all();
     let mut batch = WriteBatch::new();
-    batch.if_equals("in tables", "1").if_version("in memory", 2).if_absent("nowhere").put("in tables", "3");
+    // These are more rows than the core reads itself in a test.
+    batch.if_equals("in tables", "1").if_version("in tables", 1);
+    batch.if_version("in memory", 2).if_absent("nowhere").put("in tables", "3");
     let command = payload(&batch);
     assert_eq!(store.apply(at, &command, &range), CommandResult::Pending);
     let fetch = store.fetch();

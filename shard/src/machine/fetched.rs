@@ -35,14 +35,22 @@ impl Fetched {
         batch: &Batch<'_>,
         in_memory: impl Fn(&StoredKey) -> Option<Row>,
     ) -> Result<Sums, CommandResult> {
-        let value = |key: StoredKey| {
-            let fetched = || {
-                let found = self.found.get()?;
-                Some(found[self.wanted.binary_search(&key).ok()?].clone())
-            };
-            in_memory(&key).or_else(fetched)
-        };
-        let known: Vec<_> = batch.keys_read().map(StoredKey::new).map(value).collect();
+        let known = batch.keys_read().map(|key| in_memory(&StoredKey::new(key))).collect();
+        self.judge_known(batch, known)
+    }
+
+    /// Like [`Fetched::judge`], with the result of `in_memory` for each key that the batch reads.
+    #[doc(hidden)]
+    pub fn judge_known(
+        &mut self,
+        batch: &Batch<'_>,
+        mut known: Vec<Option<Row>>,
+    ) -> Result<Sums, CommandResult> {
+        if let Some(found) = self.found.get() {
+            for (row, key) in known.iter_mut().zip(batch.keys_read()).filter(|(row, _)| row.is_none()) {
+                *row = self.wanted.binary_search(&StoredKey::new(key)).ok().map(|at| found[at].clone());
+            }
+        }
 
         if known.iter().any(Option::is_none) {
             self.wanted = batch.keys_read().map(StoredKey::new).collect();
@@ -60,6 +68,12 @@ impl Fetched {
             *self = Self::default();
         }
         batch.judge(known.into_iter().flatten()).map_err(CommandResult::ConditionFailed)
+    }
+
+    /// Whether the job has loaded the rows for the waiting command.
+    #[doc(hidden)]
+    pub fn has_rows(&self) -> bool {
+        self.found.get().is_some()
     }
 
     /// Returns the job that loads the rows for the command that was [`CommandResult::Pending`]. `read` must see the

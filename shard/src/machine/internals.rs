@@ -26,8 +26,8 @@ pub trait StoreInternals {
         false
     }
 
-    /// [`View::get_now`](super::View::get_now) on the current state, without creating a view. Transactions read their
-    /// rows with it, and fall back to a job if it returns `None`.
+    /// [`View::get_now`](super::View::get_now) on the current state, without creating a view. Gets and transactions
+    /// read their rows with it, and fall back to a job if it returns `None`.
     fn row_now(&self, _key: &[u8]) -> Option<Option<Versioned>> {
         None
     }
@@ -35,6 +35,12 @@ pub trait StoreInternals {
     /// Like `row_now`, but returns only the version.
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
         Some(self.row_now(key)?.map(|row| row.version))
+    }
+
+    /// A wrapping count of the SSTable blocks that the core has looked for in the caches, for `row_now`, `version_now`
+    /// and conditions. Each takes a few microseconds, so a turn limits them.
+    fn blocks_read(&self) -> u32 {
+        0
     }
 
     /// Marks the machine as a backup's checkpoint. It gets no more commands, and must never rewrite its files.

@@ -30,6 +30,10 @@ use crate::split::Splits;
 use floe_raft::{Entry, EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
 
+/// Reading an SSTable block from the caches counts as applying this many bytes. By default, a turn therefore ends
+/// after 512 blocks.
+const APPLIED_BYTES_PER_BLOCK: usize = 2 << 10;
+
 /// State that is carried from one turn to the next.
 #[derive(Default)]
 pub(super) struct TurnState {
@@ -39,7 +43,7 @@ pub(super) struct TurnState {
     owing_ack: Vec<usize>,
     /// The number of steps in this turn, including those on receipt of a message.
     pub(super) steps: usize,
-    /// Bytes of the entries that this turn has applied.
+    /// Bytes of the entries that this turn has applied, plus the equivalent of the blocks that it has read for them.
     applied_bytes: usize,
     /// Whether the last turn reached a limit before it had stepped all queued replicas.
     pub(super) has_backlog: bool,
@@ -473,7 +477,8 @@ impl MultiRaft {
         }
     }
 
-    /// Applies committed entries. It stops at a command that has to wait for the disk.
+    /// Applies committed entries. It stops at a command that has to wait for the disk, and once reading rows has used
+    /// up the turn.
     #[inline]
     pub(super) fn apply(&mut self, slot: usize, committed: Range<Index>, out: &mut Output) {
         let replica = &mut self.table[slot];
@@ -489,9 +494,9 @@ impl MultiRaft {
     }
 
     fn apply_entries(&mut self, slot: usize, out: &mut Output) {
-        let Self { table, outbox, leadership, .. } = self;
+        let Self { table, outbox, .. } = self;
         let now = table.now();
-        let replica = &mut table[slot];
+        let (replica, config) = table.with_config(slot);
         debug_assert!(
             !replica.is_lost(),
             "{}: applying to a lost state at {}",
@@ -501,7 +506,9 @@ impl MultiRaft {
         let mut has_written = false;
         let mut prefetched_to = replica.applied.index;
         let membership_epoch_before = replica.descriptor.epoch.membership;
-        while replica.applied.index < replica.apply_to && replica.is_participating() {
+        let mut blocks_read = replica.machine.internals().blocks_read();
+        let mut must_yield = false;
+        while replica.applied.index < replica.apply_to && replica.is_participating() && !must_yield {
             if replica.applied.index == prefetched_to {
                 prefetched_to = replica.raft.prefetch_commands(prefetched_to + 1, replica.apply_to);
             }
@@ -528,6 +535,14 @@ impl MultiRaft {
                 replica.apply_command(now, outbox)
             };
 
+            // Raft limits only the size of a step's entries, and small commands may read many rows.
+            let before = std::mem::replace(&mut blocks_read, replica.machine.internals().blocks_read());
+            if blocks_read != before {
+                self.turn.applied_bytes +=
+                    blocks_read.wrapping_sub(before) as usize * APPLIED_BYTES_PER_BLOCK;
+                must_yield = self.turn.applied_bytes >= config.turn_apply_bytes_max;
+            }
+
             // The command needs rows from the disk. It has changed nothing, and is applied again when the job is
             // done.
             if let ApplyOutcome::NeedsRows(job) = applied {
@@ -549,6 +564,17 @@ impl MultiRaft {
             replica.settle_proposals(&applied, outbox, out);
         }
 
+        if must_yield && replica.applied.index < replica.apply_to {
+            table.enqueue(slot);
+        }
+        self.after_applying(slot, has_written, membership_epoch_before);
+    }
+
+    /// The bookkeeping after a replica has applied entries.
+    #[inline]
+    fn after_applying(&mut self, slot: usize, has_written: bool, membership_epoch_before: u64) {
+        let Self { table, leadership, .. } = self;
+        let replica = &mut table[slot];
         replica.raft.applied(replica.applied.index);
         debug_assert!(
             replica.base.flushed.index <= replica.applied.index,

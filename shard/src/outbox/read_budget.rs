@@ -17,6 +17,8 @@ use std::collections::VecDeque;
 
 /// The most bytes of rows that the core reads from one turn to the next.
 const TURN_BYTES_MAX: usize = 8 << 20;
+/// Reading an SSTable block from the caches counts as this many bytes of rows, which allows 512 blocks per turn.
+const BYTES_PER_BLOCK: usize = 16 << 10;
 /// The most read jobs that run at once. Each returns one page or one value.
 const JOBS_MAX: usize = 64;
 
@@ -48,6 +50,11 @@ impl ReadBudget {
 
     pub(crate) fn spend(&mut self, bytes: usize) {
         self.turn_bytes += bytes;
+    }
+
+    /// Charges the time that the core has spent on reading SSTable blocks from the caches.
+    pub(crate) fn spend_blocks(&mut self, blocks: u32) {
+        self.spend(blocks as usize * BYTES_PER_BLOCK);
     }
 
     pub(crate) fn defer(&mut self, read: DeferredRead) {

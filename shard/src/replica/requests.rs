@@ -314,6 +314,17 @@ impl Replica {
     /// Runs a get or a scan. Returns `None` if it may block on the disk, in which case a job runs it.
     fn read(&self, id: RequestId, query: Query, outbox: &mut TurnOutbox) -> Option<Answer> {
         let range = &self.descriptor.range;
+        if let Query::Get { key } = &query
+            && range.contains(key)
+        {
+            let store = self.machine.internals();
+            let blocks_before = store.blocks_read();
+            let row = store.row_now(key);
+            outbox.read_budget.spend_blocks(store.blocks_read().wrapping_sub(blocks_before));
+            if let Some(row) = row {
+                return Some(Answer::Value(row));
+            }
+        }
         let Some(job) = self.machine.read_job(&query, range) else {
             return Some(self.machine.read(&query, range).into_answer(&query, || self.view()));
         };

@@ -2,6 +2,7 @@
 //! backpressure and maintenance.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use floe_raft::Index;
 use floe_shard::transaction::with_keys_read;
@@ -13,7 +14,6 @@ use super::LsmStore;
 use crate::estimate::estimate;
 use crate::memtable::Entry;
 use crate::transfer::export::{TreeExport, UnflushedState};
-use crate::tree::ReadTier;
 use crate::view::LsmView;
 
 impl StoreInternals for LsmStore {
@@ -22,19 +22,15 @@ impl StoreInternals for LsmStore {
     }
 
     fn row_now(&self, key: &[u8]) -> Option<Entry> {
-        let active = self.active.lock().drained().get(key);
-        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.get(key));
-        let in_tables = || self.published_tables().map_or(Some(None), |tables| tables.get_now(key));
-        active.or_else(sealed).or_else(in_tables)
+        self.cached_row(key)
     }
 
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
-        let active = self.active.lock().drained().version(key);
-        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.version(key));
-        let in_tables = || {
-            self.published_tables().map_or(Some(None), |tables| tables.version(key, ReadTier::PageCache).ok())
-        };
-        active.or_else(sealed).or_else(in_tables)
+        self.cached_version(key)
+    }
+
+    fn blocks_read(&self) -> u32 {
+        self.blocks_read.load(Relaxed)
     }
 
     fn suits_wal_snapshots(&self) -> bool {
