@@ -4,6 +4,9 @@
 //! The budgets' fields are plain numbers, most of them in the released [`Config`](super::Config), so they cannot
 //! hold "auto". That state is tracked separately in `Budgets`, while the field keeps its default value. If the
 //! application assigns a different value to the field, it counts as explicitly set.
+//!
+//! Two budgets are also derived if they were not set at all, because a fixed default would throttle a large node: the
+//! WAL follows the write buffer, and the open SSTables follow the process's limit.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,9 @@ const PARTS: u64 = 16;
 /// Caps the write buffer at 8 GiB per TiB of disk. A larger one would save few writes and make restarts slow.
 const DISK_PER_WRITE_BUFFER: u64 = 128;
 const WRITE_BUFFER_MAX: [u64; 2] = [256 * MIB, 16_384 * MIB];
+/// A WAL that follows the write buffer takes at most this fraction of the disk, and four times as much under overload.
+const DISK_PER_WAL: u64 = 32;
+const OPEN_FILES_RANGE: [u64; 2] = [256, 65_536];
 
 /// The resources available to the process.
 #[derive(Clone, Copy, Default)]
@@ -59,7 +65,16 @@ impl Setting {
     pub(super) fn is_auto(&self, settings: &Settings) -> bool {
         let Budgets { memory_bytes, named } = &settings.budgets;
         named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.depends_on_memory())
-            && self.number_in(settings) == self.number_in(&Settings::default())
+            && self.has_default_number(settings)
+    }
+
+    /// Whether this budget was set neither by name nor through its field.
+    fn is_unset(&self, settings: &Settings) -> bool {
+        !settings.budgets.named.contains_key(self.name) && self.has_default_number(settings)
+    }
+
+    fn has_default_number(&self, settings: &Settings) -> bool {
+        self.number_in(settings) == self.number_in(&Settings::default())
     }
 
     pub(super) fn assign_budget(&self, settings: &mut Settings, text: &str) -> Result<(), ValueError> {
@@ -107,23 +122,46 @@ impl Settings {
             let whole_mib = (share * part).min(bytes_max) / MIB;
             self.resolve_if_auto(name, (whole_mib * MIB).max(bytes_min));
         }
+        self.fit_wal(machine.disk_bytes);
+
+        self.resolve_if_auto(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
+        self.fit_open_files(machine.open_files);
+        self.resolve_if_auto(COMPACTORS, (machine.cpus as u64 / 2).clamp(2, 32));
+    }
+
+    /// `disk_bytes` is 0 if the disk reports no size.
+    fn fit_wal(&mut self, disk_bytes: u64) {
         // Under a uniform load, each shard is flushed once per write buffer's worth of WAL, so the WAL must be a
         // little larger than the write buffer.
-        let wal_bytes = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
-        self.resolve_if_auto(
-            WAL,
-            wal_bytes.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
-        );
+        let wanted = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
+        let room = if disk_bytes == 0 { u64::MAX } else { disk_bytes / DISK_PER_WAL / MIB * MIB };
+        let bytes = wanted.min(room).max(self.config.wal.bytes_max);
+        self.resolve_if_auto(WAL, bytes.max(self.config.wal.segment_bytes_max.saturating_mul(4)));
+        self.resolve_if_unset(WAL, bytes);
+    }
 
-        self.resolve_if_auto(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
-        self.resolve_if_auto(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
-        self.resolve_if_auto(COMPACTORS, (machine.cpus as u64 / 2).clamp(2, 32));
+    fn fit_open_files(&mut self, limit: u64) {
+        let [least, most] = OPEN_FILES_RANGE;
+        self.resolve_if_auto(OPEN_FILES, (limit.saturating_sub(8192) / 2).clamp(least, most));
+        // Unless it was asked for more, the node leaves most descriptors to the application and its other nodes.
+        let left = limit.saturating_sub(self.config.clients_max as u64);
+        self.resolve_if_unset(OPEN_FILES, (left / 4).clamp(least, most));
     }
 
     fn resolve_if_auto(&mut self, name: &str, number: u64) {
         if budget(name).is_auto(self) {
-            budget(name).assign_budget(self, &number.to_string()).expect("a budget accepts any number");
+            self.resolve(name, number);
         }
+    }
+
+    fn resolve_if_unset(&mut self, name: &str, number: u64) {
+        if budget(name).is_unset(self) {
+            self.resolve(name, number);
+        }
+    }
+
+    fn resolve(&mut self, name: &str, number: u64) {
+        budget(name).assign_budget(self, &number.to_string()).expect("a budget accepts any number");
     }
 }
 
@@ -146,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn auto_budgets_scale_with_the_machine_and_embedded_defaults_do_not() {
+    fn auto_budgets_scale_with_the_machine_and_embedded_memory_does_not() {
         let mut settings = Settings::default();
-        assert_eq!(fitted(settings.clone(), &[], LARGE), "256 MiB, 64 MiB, 512 MiB, 512 MiB, 256, 2");
+        assert_eq!(fitted(settings.clone(), &[], LARGE), "256 MiB, 64 MiB, 512 MiB, 512 MiB, 65536, 2");
         settings.set_auto_budgets();
         assert_eq!(settings.get(WRITE_BUFFER).unwrap(), "auto");
         assert_eq!(fitted(settings.clone(), &[], LARGE), "8 GiB, 56 GiB, 16 GiB, 10 GiB, 65536, 32");
@@ -160,14 +198,47 @@ mod tests {
     fn memory_bytes_is_divided_among_budgets_not_set_explicitly() {
         let all = ("memory_bytes", "1GiB");
         let mut settings = Settings::default();
-        assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 256, 2");
+        assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 65536, 2");
         for changes in [[all, (LOG_MEMORY, "512MiB")], [(LOG_MEMORY, "512MiB"), all]] {
             assert_eq!(
                 fitted(settings.clone(), &changes, LARGE),
-                "146 MiB, 255 MiB, 512 MiB, 512 MiB, 256, 2"
+                "146 MiB, 255 MiB, 512 MiB, 512 MiB, 65536, 2"
             );
         }
         settings.config.log_memory_bytes = 16 << 20;
-        assert_eq!(fitted(settings, &[all], LARGE), "256 MiB, 448 MiB, 16 MiB, 512 MiB, 256, 2");
+        assert_eq!(fitted(settings, &[all], LARGE), "256 MiB, 448 MiB, 16 MiB, 512 MiB, 65536, 2");
+    }
+
+    /// Returns one setting of a node with these changes to the defaults.
+    fn resolved(name: &str, changes: &[(&str, &str)], machine: MachineResources) -> String {
+        let mut settings = Settings::default();
+        for (name, value) in changes {
+            settings.set(name, value).unwrap();
+        }
+        settings.fit_budgets(machine);
+        settings.get(name).unwrap()
+    }
+
+    #[test]
+    fn wal_follows_the_write_buffer_within_the_disk_unless_it_is_set() {
+        let buffer = (WRITE_BUFFER, "8GiB");
+        let on_disk =
+            |gib: u64| resolved(WAL, &[buffer], MachineResources { disk_bytes: gib << 30, ..LARGE });
+        assert_eq!([1024, 64, 8, 0].map(on_disk), ["10 GiB", "2 GiB", "512 MiB", "10 GiB"]);
+        assert_eq!(resolved(WAL, &[(WRITE_BUFFER, "4MiB")], LARGE), "512 MiB");
+        assert_eq!(resolved(WAL, &[buffer, (WAL, "512MiB")], LARGE), "512 MiB");
+
+        let mut settings = Settings::default();
+        settings.config.wal.bytes_max = 256 * MIB;
+        assert!(fitted(settings, &[buffer], LARGE).contains("512 MiB, 256 MiB,"));
+    }
+
+    #[test]
+    fn open_tables_follow_the_file_limit_unless_they_are_set() {
+        let within = |open_files| MachineResources { open_files, ..LARGE };
+        let by_default = |limit| resolved(OPEN_FILES, &[], within(limit));
+        assert_eq!([64, 1024, 65_536, u64::MAX].map(by_default), ["256", "256", "16352", "65536"]);
+        assert_eq!(resolved(OPEN_FILES, &[(CLIENTS, "7000")], within(8192)), "298");
+        assert_eq!(resolved(OPEN_FILES, &[(OPEN_FILES, "256")], LARGE), "256");
     }
 }
