@@ -36,7 +36,7 @@ pub struct ShardConfig {
     /// [`DUMP_PULL_BYTES_MAX`]. The default is 1 MiB.
     pub dump_chunk_bytes: u32,
     /// The number of snapshots that are saved concurrently. A machine with files may save one more for followers.
-    /// The default is 2.
+    /// The durable store's flushes of less than 1 MiB do not count. The default is 2.
     pub dumps_in_flight: usize,
     /// A group becomes quiescent after this long without reads or writes, or never if it is `Nanos::MAX`. The
     /// default is 1 s.

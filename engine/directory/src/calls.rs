@@ -173,12 +173,12 @@ impl DiskExecutor {
                     self.retry_while_full(|| write(&path, offset, &bytes))
                 }))
             }
-            DiskCall::Save { path, data, is_long } => {
+            DiskCall::Save { path, data, is_long, .. } => {
                 let path = self.path(&path);
                 let file = self.retry_while_out_of_descriptors(|| create_empty(&path))?;
                 save(&path, file, data, is_long).map(DiskDone::Saved)
             }
-            DiskCall::Serialize { path, data } => {
+            DiskCall::Serialize { path, data, .. } => {
                 let mut bytes = Vec::new();
                 data.write(&mut bytes).map_err(|error| save_error(&self.path(&path), &error))?;
                 Ok(DiskDone::Read(bytes.into()))

@@ -119,7 +119,8 @@ table! {
     "memory_bytes": [budgets.memory_bytes], Bytes, 128 * MIB..=ANY, AtStart;
     /// Memory for the Raft logs of all shards; at least twice `flush_log_bytes` per core. Each core has an equal share,
     /// and borrows what the others aren't using. When half of it is used, slow followers must catch up from snapshots.
-    /// When it is exhausted, writes are rejected as busy.
+    /// When it is exhausted, writes are rejected as busy. Shards are also saved so that the log which a restart replays
+    /// fits into it.
     /// "auto" = an eighth of `memory_bytes`.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
@@ -167,8 +168,8 @@ table! {
     /// Maximum replicas that a core steps in one turn. A higher limit lets more of them share one WAL write, but delays
     /// heartbeats.
     "turn.replicas_max": [core.limits.turn_replicas_max], Count, 16..=65_536, Live;
-    /// A turn ends once it has applied this many bytes. A higher limit speeds up catching up, but delays heartbeats and
-    /// responses.
+    /// A turn ends once it has applied this many bytes. Each SSTable block that a condition reads counts as 2 KiB. A
+    /// higher limit speeds up catching up, but delays heartbeats and responses.
     "turn.apply_bytes_max": [core.shard.turn_apply_bytes_max], Bytes, KIB..=64 * MIB, Live;
     /// Maximum bytes that one shard applies in one turn; one entry always fits. A higher limit favors a busy shard over
     /// the others.
@@ -199,7 +200,7 @@ table! {
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
     /// Maximum flushes and snapshots that a core has in progress. A core has one thread for flushes, so they queue
     /// rather than run in parallel. A higher limit keeps that thread busy and frees memory sooner, but competes with
-    /// the WAL for the disk. Small checkpoints that go into the WAL do not count.
+    /// the WAL for the disk. Flushes below 1 MiB and small checkpoints do not count, and run on eight other threads.
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
     /// Size of a WAL's first segment; a multiple of 4096. Each later segment is twice as large, up to
@@ -219,10 +220,11 @@ table! {
     /// Number of preallocated segments. More spares absorb longer bursts, but use more disk space.
     "wal.spares": [config.wal.spares], Count, 0..=ANY, LiveUpTo(16);
     /// Target size of a node's live WAL; at least four times `segment_bytes_max`. Above it, shards that retain old
-    /// segments are flushed. At four times this size, writes are rejected as busy. Each core has an equal share of at
-    /// least four segments, and borrows what the others aren't using. A restart after a crash reads the whole WAL, so
-    /// it is kept as small as a quarter of this size while saving the shards is cheap.
-    /// "auto" = a quarter more than the write buffer, and at least 512 MiB.
+    /// segments are flushed. Writes are throttled from 1.5 times this size, and rejected as busy at four times. Each
+    /// core has an equal share of at least four segments, and borrows what the others aren't using. A restart after a
+    /// crash reads the whole WAL, so while saving the shards is cheap it is kept as small as a quarter of this size or
+    /// 128 MiB. If it is not set, or "auto", it is a quarter more than the write buffer, up to 1/32 of the disk, but at
+    /// least 512 MiB.
     "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
     /// Maximum bytes queued for the WAL before requests are rejected as busy. A higher limit absorbs longer bursts, but
     /// increases queueing delay.
@@ -247,7 +249,8 @@ table! {
     /// go to disk.
     /// "auto" = seven sixteenths of `memory_bytes`.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
-    /// Maximum SSTable files kept open. With a higher limit, fewer reads have to open a file.
+    /// Maximum SSTable files kept open. With a higher limit, fewer reads have to open a file. If it is not set, it is
+    /// a quarter of what the process may open besides `clients_max`, from 256 to 65,536.
     /// "auto" = half of what the process may open beyond 8,192 files, from 256 to 65,536.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
     /// Combined write rate limit for flushes and compactions. Flushes exceed it while memory is short, and so do

@@ -52,15 +52,28 @@ enum CallClass {
     Long,
     /// A state machine's reads.
     Read,
+    /// Flushes and checkpoints that write little.
+    SmallSave,
 }
 
 impl CallClass {
-    const ALL: [Self; 7] =
-        [Self::File, Self::Create, Self::Write, Self::Remove, Self::Save, Self::Long, Self::Read];
+    const ALL: [Self; 8] = [
+        Self::File,
+        Self::Create,
+        Self::Write,
+        Self::Remove,
+        Self::Save,
+        Self::Long,
+        Self::Read,
+        Self::SmallSave,
+    ];
 
     fn of(call: &DiskCall) -> Self {
         match call {
             DiskCall::Save { is_long: true, .. } | DiskCall::Run { is_long: true, .. } => Self::Long,
+            DiskCall::Save { is_small: true, .. } | DiskCall::Serialize { is_small: true, .. } => {
+                Self::SmallSave
+            }
             DiskCall::Save { .. } | DiskCall::Serialize { .. } => Self::Save,
             DiskCall::Run { .. } => Self::Read,
             DiskCall::Remove { .. } => Self::Remove,
@@ -75,6 +88,8 @@ impl CallClass {
             Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
             // Running one flush at a time leaves disk bandwidth for the WAL.
             Self::Save => 1,
+            // These wait for syncs rather than for bandwidth, and a disk can serve several syncs at once.
+            Self::SmallSave => 8,
             // Each thread has one read in flight. Additional threads start only while reads are queued.
             Self::Read => 16,
         }
@@ -185,7 +200,8 @@ mod tests {
         for (number, blocked) in (0..).zip(blocked) {
             let path = format!("save{number}").into();
             let data = Box::new(BlockingSnapshot(blocked));
-            background.start_call(op(number), DiskCall::Save { path, data, is_long: number == 0 });
+            background
+                .start_call(op(number), DiskCall::Save { path, data, is_long: number == 0, is_small: false });
         }
         background.start_call(op(10), DiskCall::Create { path: "segment".into(), len: 3 * PIECE as u64 });
         assert_eq!(next_done(&background), Some((10, Ok(DiskDone::Done))));
@@ -203,5 +219,25 @@ mod tests {
             assert_eq!(saved, vec![7; len as usize]);
         }
         assert_eq!(fs::read(dir.path().join("segment")).unwrap(), vec![0; 3 * PIECE]);
+    }
+
+    #[test]
+    fn eight_small_saves_run_in_parallel_beside_a_large_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let mailbox = Arc::new(Mailbox::new(1));
+        let background = Background::new("test", &DataPath::open_root(dir.path()).unwrap(), &mailbox);
+        let mut releases = Vec::new();
+        for number in 0..=8 {
+            let (release, blocked) = channel();
+            releases.push((number, release));
+            let data = Box::new(BlockingSnapshot(blocked));
+            let call = DiskCall::Serialize { path: "unused".into(), data, is_small: number > 0 };
+            background.start_call(OpId { owner: OpOwner::Store, number }, call);
+        }
+        // Each call ends while all earlier ones are still blocked.
+        for (number, release) in releases.into_iter().rev() {
+            release.send(()).unwrap();
+            assert_eq!(next_done(&background).map(|(done, _)| done), Some(number));
+        }
     }
 }

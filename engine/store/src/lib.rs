@@ -17,7 +17,7 @@
 //! | `gaps` | *gaps*: key ranges known to contain only deleted rows, which scans skip |
 //! | `flush`, `snapshot_format` | writing a memtable to SSTables, and the snapshot formats |
 //! | `transfer` | sending a snapshot to a follower, and staging it there |
-//! | `shrinkage` | noticing that a small memtable replaces large rows |
+//! | `shrinkage` | noticing that a small memtable deletes or replaces much data |
 //! | `checkpoint` | saving a small memtable without creating an SSTable |
 //! | `tree`, `format`, `limiter` | the SSTables of a shard, their file format, and the rate limit for writing them |
 //! | `error`, `salvage` | classifying errors, and dropping unreadable rows |

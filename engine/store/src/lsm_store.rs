@@ -27,7 +27,7 @@ use super::snapshot_format::{self, FullSnapshot};
 use super::state_hash::chain;
 use super::stores::{Stores, TreeHandle};
 use super::transfer::staging::{StagedTree, Staging};
-use super::tree::{Tables, stored_keys_of_range};
+use super::tree::Tables;
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
@@ -47,9 +47,6 @@ use std::sync::atomic::Ordering::Relaxed;
 /// One in this many commands is timed, because timing costs as much as a small command. The number is prime so that
 /// the samples do not align with the batches in which rows enter the memtable.
 const APPLIED_PER_MEASURED: u64 = 61;
-
-/// A memtable with more deleted ranges than this is assumed to free much space.
-const RANGES_MAX: usize = 256;
 
 /// The durable state of one shard's replica.
 pub struct LsmStore {
@@ -395,7 +392,8 @@ impl StateMachine for LsmStore {
     }
 
     /// Returns `None` if a real flush is needed: the memtable is large or has deleted ranges, or a failure or a
-    /// split has left work for a flush.
+    /// split has left work for a flush. It also declines if the memtable is about to be flushed to free memory, because
+    /// the checkpoint would be wasted.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         let flushed = self.tree_handle.tables().and_then(|tables| tables.flushed.clone());
@@ -412,7 +410,8 @@ impl StateMachine for LsmStore {
             || self.origin.is_some()
             || !self.retired.is_empty()
             || flushed.as_ref().is_some_and(|flushed| !flushed.has_range(&head.descriptor.range));
-        if !is_small || has_deleted_ranges || has_work_for_flush {
+        let is_flush_due = self.stores.write_buffer().is_next_to_flush(memtable.bytes());
+        if !is_small || has_deleted_ranges || has_work_for_flush || is_flush_due {
             return None;
         }
 
@@ -454,13 +453,7 @@ impl StateMachine for LsmStore {
     }
 
     fn is_mostly_deleted(&self) -> bool {
-        let Some(tables) = self.tree_handle.tables() else { return false };
-        let mut active = self.active.lock();
-        let (rows, ranges) = active.deletions();
-        // Estimating many ranges would stall the core.
-        ranges.len() > RANGES_MAX
-            || tables.may_free_much_by(rows, ranges.to_vec().iter().map(stored_keys_of_range))
-            || shrinkage::frees_much(&self.tree_handle, &mut active)
+        shrinkage::frees_much(&self.tree_handle, &mut self.active.lock())
     }
 
     fn pressure(&self) -> Pressure {

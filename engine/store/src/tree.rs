@@ -59,6 +59,7 @@ pub(super) use choice::CompactionStep;
 pub(super) use cursor::{Cursor, ReadOptions};
 pub(super) use extent::intersection;
 pub(super) use files::{ReadTier, read_at};
+pub(super) use garbage::RowSize;
 pub(super) use list::FlushRecord;
 pub use list::tables_of_tree;
 pub(super) use policy::{CompactionDebt, RUNS_MAX};

@@ -54,7 +54,7 @@ pub fn done(calls: Vec<DiskCall>) -> Step {
 
 fn saves(path: &str, bytes: &'static [u8]) -> Step {
     let data = Box::new(Bytes::from_static(bytes));
-    let call = DiskCall::Save { path: path.into(), data, is_long: false };
+    let call = DiskCall::Save { path: path.into(), data, is_long: false, is_small: false };
     (vec![call], Box::new(move |result| *result == Ok(DiskDone::Saved(bytes.len() as u64))))
 }
 

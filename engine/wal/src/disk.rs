@@ -123,6 +123,8 @@ pub enum DiskCall {
         /// Whether the file is a full snapshot for a follower. No other save waits for such a file, and it is not
         /// made durable.
         is_long: bool,
+        /// Whether the call writes so little that it mostly waits for syncs. Such calls run in parallel.
+        is_small: bool,
     },
     /// Like `Save`, but returns the content as `Read` instead of writing it. Producing it may flush a state
     /// machine, so the call queues with the saves.
@@ -131,6 +133,8 @@ pub enum DiskCall {
         path: DiskPath,
         /// The content, which must fit into memory.
         data: Box<dyn Dump>,
+        /// As for `Save`.
+        is_small: bool,
     },
     /// Runs a state machine's job on its files, and returns `Ran`.
     Run {

@@ -16,11 +16,13 @@ pub struct WalSettings {
     pub frame_bytes_max: usize,
     /// How many zero-filled segments are prepared in advance.
     pub spares: u32,
-    /// The target size of a node's segments in use, which a restart has to read. Default 512 MiB.
+    /// The target size of a node's segments in use, which a restart has to read. The default is 512 MiB, which a node
+    /// raises to a quarter more than its write buffer.
     ///
     /// Beyond it, shards that pin old segments are flushed, or their entries are copied to a newer segment. Each
-    /// core gets an equal share, and borrows what the others are not using. At four times its share, a core rejects
-    /// writes with [`floe_shard::BusyReason::LogSpace`]. Up to five more segments per core are kept ready.
+    /// core gets an equal share, and borrows what the others are not using. From 1.5 times its share, a core
+    /// throttles writes, and at four times it rejects them with [`floe_shard::BusyReason::LogSpace`]. Up to five more
+    /// segments per core are kept ready.
     pub bytes_max: u64,
     /// How many bytes may be waiting to be written before new requests are rejected.
     pub queued_bytes_max: usize,

@@ -103,6 +103,12 @@ pub trait StoreInternals {
         false
     }
 
+    /// Whether a flush or a checkpoint would write so little now that it mostly waits for syncs. Many of those run in
+    /// parallel.
+    fn is_flush_small(&self) -> bool {
+        false
+    }
+
     /// Exports the current state as files for a follower. If this returns `None`, the follower gets
     /// [`dump`](super::StateMachine::dump) instead.
     fn export(&self) -> Option<Arc<dyn Export>> {

@@ -379,6 +379,19 @@ impl MultiRaft {
         self.snapshots.schedule.request_largest_unflushed(&mut self.table);
     }
 
+    /// The total size of the applied entries that no snapshot covers, which a restart would load into memory. It takes
+    /// O(shards of this core).
+    #[doc(hidden)]
+    pub fn replay_bytes(&self) -> u64 {
+        self.table.range(..).map(|(_, replica)| replica.save.unsaved_bytes as u64).sum()
+    }
+
+    /// Like [`MultiRaft::flush_largest`], for the shards that contribute the most to [`MultiRaft::replay_bytes`].
+    #[doc(hidden)]
+    pub fn shorten_replay(&mut self) {
+        self.snapshots.schedule.request_longest_replays(&mut self.table);
+    }
+
     /// See [`crate::StoreInternals::write_pressure`].
     #[doc(hidden)]
     #[inline]

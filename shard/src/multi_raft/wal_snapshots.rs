@@ -33,6 +33,13 @@ impl MultiRaft {
         slot.is_some_and(|slot| self.table[slot].is_saving_for_wal(save.generation))
     }
 
+    /// Whether this snapshot is a small flush or checkpoint, which should run in parallel with others.
+    pub fn is_small_save(&self, save: &DumpSave) -> bool {
+        let slot = self.table.slot_of(save.shard, save.replica);
+        let saving = slot.and_then(|slot| self.table[slot].save.saving.as_ref());
+        saving.is_some_and(|saving| saving.generation == save.generation && saving.is_small)
+    }
+
     /// Completes a `DumpSave` by storing its serialized snapshot in the WAL. Returns false if the snapshot is too
     /// large or no longer qualifies, in which case the caller must save it as a file.
     #[must_use]

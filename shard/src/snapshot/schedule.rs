@@ -2,7 +2,11 @@
 //!
 //! A shard is due when it has applied a lot since its last snapshot, when memory or WAL space runs short, or when
 //! most of the data in its snapshot or files has been deleted. It then waits in a queue. Each turn of the core
-//! starts snapshots from the queue, up to the limit on concurrent ones.
+//! starts snapshots from the queue, up to the limits on concurrent ones.
+//!
+//! A large snapshot takes disk bandwidth from the WAL, so few of them run at a time. A small flush mostly waits for its
+//! syncs, and a core with thousands of written shards needs hundreds per second. Small flushes therefore have a higher
+//! limit of their own, and overtake large snapshots that are waiting.
 //!
 //! # Saving on demand
 //!
@@ -48,6 +52,9 @@ const SENDING_MAX: usize = 4;
 /// The most small checkpoints for the WAL that are being serialized at a time. They need no disk, but each takes a
 /// turn of the core, so the limit on other snapshots would be too low for thousands of shards.
 const WAL_CHECKPOINTS_MAX: usize = 32;
+/// The most small flushes in progress. The engine runs eight at a time, and the others keep its threads busy until the
+/// core's next turn.
+const SMALL_FLUSHES_MAX: usize = 16;
 /// A search for the largest shards picks one in this many. The search cost per snapshot is then independent of the
 /// number of shards.
 const SHARDS_PER_PICK: usize = 64;
@@ -73,6 +80,8 @@ pub(super) enum SnapshotReason {
     PinsLog,
     /// A search for the largest shards has picked it.
     Picked,
+    /// A search for the shards with the most log to replay has picked it.
+    PickedForReplay,
     Other,
 }
 
@@ -96,7 +105,7 @@ impl SnapshotQueue {
         self.waiting.push_back((slot, is_picked));
     }
 
-    fn pop(&mut self) -> Option<usize> {
+    fn pop(&mut self) -> Option<(usize, bool)> {
         let (slot, is_picked) = self.waiting.pop_front()?;
         self.picked -= usize::from(is_picked);
         debug_assert!(
@@ -105,15 +114,17 @@ impl SnapshotQueue {
             self.picked,
             self.waiting.len()
         );
-        Some(slot)
+        Some((slot, is_picked))
     }
 }
 
 /// Decides which replicas of a core are saved, and when.
 #[derive(Default)]
 pub(crate) struct SnapshotSchedule {
-    /// Shards that need a snapshot in order to truncate their log or free memory.
+    /// Shards that need a snapshot in order to truncate their log or free memory. Only small flushes start from here.
     for_log: SnapshotQueue,
+    /// Shards that have reached the front of `for_log`, and need more than a small flush.
+    large: SnapshotQueue,
     /// Shards that need a separate snapshot for a follower.
     for_followers: SnapshotQueue,
     /// Slots that have left that queue, and may still be sending their snapshot.
@@ -124,7 +135,7 @@ pub(crate) struct SnapshotSchedule {
     deleted_check_from: Option<ShardId>,
     /// The size up to which a snapshot may be stored in the WAL, or 0 if none may.
     pub(crate) wal_snapshot_bytes_max: usize,
-    /// The number of checkpoints for the WAL that are in progress. `for_log` does not count them.
+    /// The number of checkpoints for the WAL that are in progress. No queue counts them.
     wal_checkpoints: usize,
     /// The time until which the copies of uncommitted entries have used up their rate limit (see `log_truncation.rs`).
     pub(super) uncommitted_copies_until: Nanos,
@@ -165,7 +176,6 @@ impl SnapshotSchedule {
         if held >= bytes_min && reaches(held, (machine.size_bytes() / 2) as usize) {
             self.request(slot, table);
         } else if unflushed > 0 && reaches(save.unsaved_bytes, replay_bytes) {
-            table[slot].save.reset_after = true;
             self.request_for(SnapshotReason::PinsLog, slot, &mut table[slot]);
         }
     }
@@ -176,10 +186,14 @@ impl SnapshotSchedule {
     }
 
     pub(super) fn request_for(&mut self, reason: SnapshotReason, slot: usize, replica: &mut Replica) {
-        replica.save.needs_flush |= reason != SnapshotReason::PinsLog;
+        match reason {
+            SnapshotReason::PinsLog | SnapshotReason::PickedForReplay => replica.save.reset_after = true,
+            SnapshotReason::Picked | SnapshotReason::Other => replica.save.needs_flush = true,
+        }
         if !replica.save.is_in_progress() {
             replica.save.is_queued = true;
-            self.for_log.push(slot, reason == SnapshotReason::Picked);
+            self.for_log
+                .push(slot, matches!(reason, SnapshotReason::Picked | SnapshotReason::PickedForReplay));
         }
     }
 
@@ -197,8 +211,26 @@ impl SnapshotSchedule {
     ///
     /// It takes O(shards of this core), unless enough of the earlier picks are still queued.
     pub(crate) fn request_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut ReplicaTable) {
+        self.pick_largest(SnapshotReason::Picked, bytes, table);
+    }
+
+    /// Like `request_largest`, by the log that a restart would replay. A checkpoint is enough to shorten that.
+    pub(crate) fn request_longest_replays(&mut self, table: &mut ReplicaTable) {
+        self.pick_largest(
+            SnapshotReason::PickedForReplay,
+            |replica| replica.save.unsaved_bytes as u64,
+            table,
+        );
+    }
+
+    fn pick_largest(
+        &mut self,
+        reason: SnapshotReason,
+        bytes: impl Fn(&Replica) -> u64,
+        table: &mut ReplicaTable,
+    ) {
         let picks = table.len().div_ceil(SHARDS_PER_PICK);
-        if self.for_log.picked >= picks {
+        if self.for_log.picked + self.large.picked >= picks {
             return;
         }
 
@@ -222,7 +254,7 @@ impl SnapshotSchedule {
         let mean = sum / table.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
             if rank == 0 || size >= mean {
-                self.request_for(SnapshotReason::Picked, slot, &mut table[slot]);
+                self.request_for(reason, slot, &mut table[slot]);
             }
         }
     }
@@ -262,9 +294,33 @@ impl SnapshotSchedule {
 
     /// Whether a queued snapshot can start now.
     pub(crate) fn has_work(&self, table: &ReplicaTable) -> bool {
-        let may_start_for_log = self.for_log.may_start(table.config().dumps_in_flight)
-            && self.wal_checkpoints < WAL_CHECKPOINTS_MAX;
-        may_start_for_log || self.may_start_for_follower(table)
+        self.may_start_small() || self.may_start_large(table) || self.may_start_for_follower(table)
+    }
+
+    fn may_start_small(&self) -> bool {
+        self.for_log.may_start(SMALL_FLUSHES_MAX) && self.wal_checkpoints < WAL_CHECKPOINTS_MAX
+    }
+
+    fn may_start_large(&self, table: &ReplicaTable) -> bool {
+        self.large.may_start(table.config().dumps_in_flight)
+    }
+
+    /// Takes the next slot whose snapshot may start, and returns whether that is for a follower.
+    fn pop_due(&mut self, table: &ReplicaTable) -> Option<(usize, bool)> {
+        if self.may_start_for_follower(table) {
+            return self.for_followers.pop().map(|(slot, _)| (slot, true));
+        }
+        while !self.may_start_large(table) {
+            if !self.may_start_small() {
+                return None;
+            }
+            let (slot, is_picked) = self.for_log.pop()?;
+            if table[slot].machine.internals().is_flush_small() {
+                return Some((slot, false));
+            }
+            self.large.push(slot, is_picked);
+        }
+        self.large.pop().map(|(slot, _)| (slot, false))
     }
 
     fn may_start_for_follower(&self, table: &ReplicaTable) -> bool {
@@ -275,9 +331,7 @@ impl SnapshotSchedule {
 
     /// Starts as many queued snapshots as the limits allow. It is called in every turn.
     pub(crate) fn start_due(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox, out: &mut Output) {
-        while self.has_work(table) {
-            let is_for_follower = self.may_start_for_follower(table);
-            let Some(slot) = self.queue(is_for_follower).pop() else { return };
+        while let Some((slot, is_for_follower)) = self.pop_due(table) {
             let is_wanted = if is_for_follower {
                 self.sending.retain(|&other| other != slot && table[other].work.outgoing.is_sending());
                 self.sending.push(slot);
@@ -377,13 +431,14 @@ impl SnapshotSchedule {
     /// The counter that limits snapshots like this one.
     fn in_progress(&mut self, saving: &SavingSnapshot) -> &mut usize {
         if saving.is_for_wal && saving.is_checkpoint {
-            return &mut self.wal_checkpoints;
+            &mut self.wal_checkpoints
+        } else if saving.kind == SnapshotKind::ForFollower {
+            &mut self.for_followers.saving
+        } else if saving.is_small {
+            &mut self.for_log.saving
+        } else {
+            &mut self.large.saving
         }
-        &mut self.queue(saving.kind == SnapshotKind::ForFollower).saving
-    }
-
-    fn queue(&mut self, is_for_follower: bool) -> &mut SnapshotQueue {
-        if is_for_follower { &mut self.for_followers } else { &mut self.for_log }
     }
 }
 
@@ -450,6 +505,7 @@ fn start_snapshot(
     if_planted!(Planted::ResultsNotDumped => system = Bytes::new());
     let head = DumpHead::at(mark, descriptor);
 
+    let is_small = kind == SnapshotKind::FileNames && replica.machine.internals().is_flush_small();
     let (body, is_checkpoint): (Box<dyn Dump>, bool) = if let Some(before_split) = before_split {
         (before_split.machine.lock().expect("only its core uses it").dump(), false)
     } else if kind == SnapshotKind::FileNames {
@@ -474,6 +530,7 @@ fn start_snapshot(
         kind,
         is_for_wal,
         is_checkpoint,
+        is_small,
         export,
     };
     replica.save.saving = Some(Box::new(saving));

@@ -25,7 +25,7 @@ pub(crate) struct SaveState {
     /// The bytes that are counted for this replica in the core's budget (see `snapshot/log_budget.rs`).
     pub(crate) log_bytes_counted: usize,
     pub(crate) saving: Option<Box<SavingSnapshot>>,
-    /// The replica is in the `for_log` queue.
+    /// The replica is in the `for_log` or the `large` queue.
     pub(crate) is_queued: bool,
     /// The replica is in the `for_followers` queue.
     pub(crate) is_queued_for_follower: bool,
@@ -76,6 +76,8 @@ pub(crate) struct SavingSnapshot {
     /// It is expected to fit into the WAL (see `replica/wal_snapshot.rs`).
     pub(crate) is_for_wal: bool,
     pub(crate) is_checkpoint: bool,
+    /// It is a small flush or checkpoint, which runs in parallel with others.
+    pub(crate) is_small: bool,
     /// The files, if the snapshot is their manifest.
     pub(crate) export: Option<Arc<dyn Export>>,
 }

@@ -27,6 +27,7 @@ mod shard_map;
 mod shared_buffers;
 mod staging;
 mod standstill;
+mod store_internals;
 mod support;
 
 use bytes::Bytes;

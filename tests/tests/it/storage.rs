@@ -10,6 +10,7 @@ mod full_leader;
 mod log_space;
 mod lost_wal;
 mod maintenance;
+mod many_shards;
 mod other_store;
 mod salvage;
 mod stalled_journal;

@@ -522,7 +522,7 @@ impl Core {
             tick_connections(cx);
         }
 
-        self.backpressure.log_bytes_max = self.budget_share.renew(cx);
+        self.budget_share.renew(&mut self.backpressure, cx);
         self.bootstrap.tick_bootstrap(cx);
         self.router.unpark_all(cx);
 
@@ -543,6 +543,7 @@ impl Core {
             cx.multi.allow_wal_snapshots(cx.config.shortcuts.wal_snapshot_bytes_max);
         }
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
+        self.router.log_pressure = self.backpressure.log_pressure(cx.wal);
         let gone = cx.config.cells.views.take_gone(now);
         if !gone.is_empty() {
             cx.multi.free(gone);

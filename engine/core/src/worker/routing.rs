@@ -62,6 +62,8 @@ pub(crate) struct Router {
     sweeps: LeaderSweeps,
     command_gate: CommandGate,
     write_throttle: WriteThrottle<DelayedResponse>,
+    /// The write pressure that applies to all shards of the core, as of its last housekeeping.
+    pub(crate) log_pressure: u8,
     /// The latencies of the requests that have finished since the metrics were last published.
     latencies: Vec<u64>,
 }
@@ -555,12 +557,12 @@ impl Router {
         };
         let is_applied = matches!(answer, Reply::Written { .. } | Reply::Value(_));
         let answer = op.keep_version(answer);
-        // If the store is under write pressure, delay the response to a write that was applied here.
+        // If the store or the WAL is under write pressure, delay the response to a write that was applied here.
         if is_applied
             && place == RequestState::Submitted
             && !self.is_closed
             && let Some(command) = op.command()
-            && let write_pressure @ 1.. = cx.multi.write_pressure(op.shard())
+            && let write_pressure @ 1.. = cx.multi.write_pressure(op.shard()).max(self.log_pressure)
             && let Some(due) = self.write_throttle.charge(cx.now, command.len(), write_pressure, deadline)
         {
             add(&cx.config.metrics.writes_slowed, 1);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use floe_os::environment;
 use floe_raft::Index;
 use floe_shard::transaction::with_keys_read;
 use floe_shard::{
@@ -15,6 +16,9 @@ use crate::estimate::estimate;
 use crate::memtable::Entry;
 use crate::transfer::export::{TreeExport, UnflushedState};
 use crate::view::LsmView;
+
+/// A flush of less than this takes longer to sync than to write.
+const SMALL_FLUSH_BYTES: u64 = 1 << 20;
 
 impl StoreInternals for LsmStore {
     fn supports_transactions(&self) -> bool {
@@ -35,6 +39,10 @@ impl StoreInternals for LsmStore {
 
     fn suits_wal_snapshots(&self) -> bool {
         true
+    }
+
+    fn is_flush_small(&self) -> bool {
+        self.unflushed_bytes() < environment::limit(SMALL_FLUSH_BYTES)
     }
 
     fn freeze(&mut self) {

@@ -75,6 +75,12 @@ impl WriteBuffer {
         class_of(bytes) + (1 << sixteenths) >= self.top_class.load(Ordering::Relaxed)
     }
 
+    /// Whether memory is short, and a memtable of this size is among the first to be flushed.
+    pub(crate) fn is_next_to_flush(&self, bytes: u64) -> bool {
+        let class = class_of(bytes);
+        self.pressure() != Pressure::None && class > 0 && class + 1 >= self.top_class.load(Ordering::Relaxed)
+    }
+
     fn reclassify(&self, from: u32, to: u32) {
         if from != to {
             let mut classes = self.classes.lock();

@@ -132,3 +132,21 @@ fn large_memtable_is_checkpointed_only_if_most_writes_are_overwrites() {
     assert_eq!(state(&restored(&stores, &snapshot)), state(&store));
     assert!(checkpoint_after(&mut store, 300).is_none(), "too little was written since the last checkpoint");
 }
+
+#[test]
+fn checkpoint_is_declined_if_the_memtable_is_about_to_be_flushed_for_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = LsmSettings { write_buffer_bytes: 256 << 10, ..LsmSettings::default() };
+    let (stores, _background) = Stores::open(dir.path(), &settings).unwrap();
+    let with_row = |len| {
+        let mut store = LsmStore::new(shard(), &stores);
+        put(&mut store, 1, "a", &"v".repeat(len));
+        store
+    };
+    let mut small = with_row(10_000);
+    let mut large = with_row(60_000);
+    assert!(large.checkpoint(&head(1)).is_some());
+    let _more_than_half_of_the_buffer = [with_row(60_000), with_row(60_000)];
+    assert!(large.checkpoint(&head(1)).is_none());
+    assert!(small.checkpoint(&head(1)).is_some());
+}

@@ -261,16 +261,47 @@ fn store_reports_mostly_deleted_when_flush_would_free_most_space() {
     assert!(store.is_mostly_deleted(), "a range counts for the tables that begin in it");
 }
 
+/// Asks the store again once the sample that it may have requested has been drawn.
+fn is_mostly_deleted_by_sample(store: &LsmStore, stores: &Stores) -> bool {
+    store.is_mostly_deleted();
+    let (done, wait) = std::sync::mpsc::channel();
+    assert!(stores.new_tree_handle().run_later(move || done.send(()).unwrap()));
+    wait.recv().unwrap();
+    store.is_mostly_deleted()
+}
+
+#[test]
+fn few_deletes_do_not_flush_a_shard_because_it_has_one_large_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _background) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    for row in 0..ROWS {
+        put(&mut store, row + 1, &name(row), &"v".repeat(1000));
+    }
+    put(&mut store, ROWS + 1, "picture", &"v".repeat(200_000));
+    saved(store.flush(&head(ROWS + 1)).unwrap());
+    store.flush_ended();
+    // Loads the index, without which a deleted range counts as its whole SSTable.
+    store.current_view().get(name(0).as_bytes()).unwrap();
+
+    let index = delete_rows(&mut store, 0..10, ROWS + 1);
+    assert!(!is_mostly_deleted_by_sample(&store, &stores));
+    delete(&mut store, index + 1, WriteBatch::new().delete_range(name(20), name(30)));
+    assert!(!is_mostly_deleted_by_sample(&store, &stores));
+}
+
 #[test]
 fn deleting_few_large_rows_reclaims_their_space() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = with_large_rows(&stores(dir.path()).0);
+    let (stores, background) = stores(dir.path());
+    let mut store = with_large_rows(&stores);
     for row in 201..ROWS {
         put(&mut store, row, &name(row), "small");
     }
     saved(store.flush(&head(ROWS)).unwrap());
     let index = delete_rows(&mut store, 1..=200, ROWS);
-    assert!(store.is_mostly_deleted());
+    assert!(is_mostly_deleted_by_sample(&store, &stores));
+    drop(background);
     saved(store.flush(&head(index)).unwrap());
     while store.compact_now() {}
     assert!(store.current_view().tables.unwrap().size_of_files.bytes < 100_000);

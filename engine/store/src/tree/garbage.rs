@@ -3,7 +3,7 @@
 //!
 //! | hidden by | estimated from | the space is reclaimed when |
 //! |---|---|---|
-//! | a memtable | an upper bound, computed in memory; a sample if values have shrunk | the shard is flushed, and then as below |
+//! | a memtable | the mean size of a row; a sample if the largest rows could matter | the shard is flushed, and then as below |
 //! | a cut (a split or a range delete) | the sizes of extents and SSTables | the SSTable's last extent is dropped or rewritten |
 //! | tombstones or newer rows | a sample of the bytes on disk (`sample.rs`) | all runs are compacted |
 //!
@@ -21,6 +21,7 @@ use super::sample::RowStatus;
 use super::{END, ReadTier, Tables};
 use crate::error::StoreError;
 use crate::format::Keys;
+use crate::format::metadata::Size;
 
 /// Up to this share of a tree's bytes may be overwritten or deleted rows. It is just above what the compaction policy
 /// allows when rows keep their size, so that such workloads are not compacted more often.
@@ -46,6 +47,22 @@ const SAMPLES: u64 = 128;
 const SAMPLE_STRIDE_MIN: u64 = 1 << 10;
 /// The approximate number of blocks in an index partition. Each block may be a single large row.
 const PARTITION_BLOCKS: u64 = 100;
+
+/// The size that an estimate assumes for rows that it has not read.
+#[derive(Clone, Copy)]
+pub(crate) enum RowSize {
+    Mean,
+    Largest,
+}
+
+impl RowSize {
+    fn bytes_in(self, size: Size) -> u64 {
+        match self {
+            Self::Mean => size.bytes.div_ceil(size.keys.max(1)).min(size.row_bytes_max),
+            Self::Largest => size.row_bytes_max,
+        }
+    }
+}
 
 /// Whether a tree should be sampled.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -186,19 +203,24 @@ impl Tables {
         bytes >= (self.size.bytes / part).clamp(FREED_BYTES[0], FREED_BYTES[1])
     }
 
-    /// Whether flushing this many tombstones and these deleted ranges may free a significant amount of space. Never
-    /// blocks.
-    pub(crate) fn may_free_much_by(&self, tombstones: u64, ranges: impl Iterator<Item = Keys>) -> bool {
-        let mut freed = tombstones.saturating_mul(self.size.row_bytes_max).min(self.size.bytes);
+    /// Whether flushing this many tombstones and these deleted ranges frees a significant amount of space, if the rows
+    /// that they hide have the `assumed` size. Never blocks.
+    pub(crate) fn frees_much_by(&self, tombstones: u64, ranges: &[Keys], assumed: RowSize) -> bool {
+        let mut freed = tombstones.saturating_mul(assumed.bytes_in(self.size)).min(self.size.bytes);
         for keys in ranges {
-            let extents = self.runs.iter().flat_map(|run| overlapping(run, &keys));
-            let range_bytes: u64 = extents.map(|extent| extent.bytes_around(&keys)).sum();
+            let extents = self.runs.iter().flat_map(|run| overlapping(run, keys));
+            let range_bytes: u64 = extents.map(|extent| extent.bytes_around(keys, assumed)).sum();
             freed = self.size.bytes.min(freed + range_bytes);
             if self.is_worth_freeing(freed, DELETED_DIVISOR) {
                 return true;
             }
         }
         self.is_worth_freeing(freed, DELETED_DIVISOR)
+    }
+
+    /// Whether deletes free a significant amount of space, if they hide `hits` of the `sampled` keys.
+    pub(crate) fn frees_much_by_sample(&self, hits: usize, sampled: usize) -> bool {
+        self.is_worth_freeing(self.size.bytes / sampled.max(1) as u64 * hits as u64, DELETED_DIVISOR)
     }
 
     /// Whether this many new rows, of `bytes` in all, may replace rows that are much larger. Never blocks.
@@ -270,14 +292,14 @@ impl Tables {
 impl Extent {
     /// Estimates the bytes covered by the index partitions that overlap `keys`, without I/O. Returns the extent's
     /// whole size if the top-level index is not in memory.
-    fn bytes_around(&self, keys: &Keys) -> u64 {
+    fn bytes_around(&self, keys: &Keys, assumed: RowSize) -> u64 {
         let Ok(layout) = self.table.layout(ReadTier::BlockCache) else { return self.size.bytes };
         let Ok(top_level) = layout.index.top_level(&self.table, ReadTier::BlockCache) else {
             return self.size.bytes;
         };
         let size = self.table.summary.size;
         let partition_bytes =
-            (size.bytes / top_level.len() as u64).max(PARTITION_BLOCKS * size.row_bytes_max);
+            (size.bytes / top_level.len() as u64).max(PARTITION_BLOCKS * assumed.bytes_in(size));
         let partitions = top_level.blocks_for(keys).len() as u64;
         (partitions * partition_bytes).min(self.size.bytes)
     }

@@ -26,6 +26,7 @@ fn full_wal_rejects_writes_until_it_can_be_truncated() {
     let put = |at: u32| client.put_blocking(at.to_be_bytes(), vec![1; 16 << 10]);
     let refused = (0..4_000).find_map(|at| put(at).err());
     assert_eq!(refused, Some(WriteError::Busy(BusyReason::LogSpace)));
+    assert!(engine.metrics().writes_slowed > 0, "writers are throttled before they are rejected");
     let taken = engine.metrics().wal_disk_bytes;
     // The bound allows for the segments in use, one frame beyond the limit, spare segments, and another core's WAL.
     let most = 4 * LOG_BYTES_MAX + 12 * SEGMENT_BYTES;

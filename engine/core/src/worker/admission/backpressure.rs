@@ -7,6 +7,7 @@
 //! of rows are overwritten again and again, saving them once per 160 MB of WAL costs little. The same load would
 //! otherwise fill 512 MiB with entries that are mostly obsolete.
 
+use super::replay_budget::ReplayBudget;
 use crate::worker::WorkerConfig;
 use floe_os::space::Fill;
 use floe_os::throttled;
@@ -27,8 +28,12 @@ const SHARDS_PER_CALL: usize = 16;
 /// A busy WAL grows to this many times the cost of giving every shard a new base, so that little of the work is spent
 /// on those bases.
 const WAL_PER_REBASE: u64 = 8;
-/// However cheap that is, the WAL may grow to its limit divided by this.
-const SHORTENING_FACTOR_MAX: u64 = 4;
+/// However cheap that is, the WAL may grow to its limit divided by this, or to `SHORT_WAL_BYTES` per node if that is
+/// less.
+const SHORTENING_FACTOR: u64 = 4;
+const SHORT_WAL_BYTES: u64 = 128 << 20;
+/// Writes are rejected when the WAL has this many times its target size.
+const WAL_OVERRUN_MAX: u64 = 4;
 
 /// The progress of the current pass over a core's shards.
 #[derive(Default)]
@@ -54,7 +59,7 @@ pub(crate) fn refuse_proposals(
 ) {
     let disk = config.disk.fill();
     let is_memory_full = multi.pressure() == Pressure::Full;
-    let is_wal_too_long = wal.bytes_in_use() > log_bytes_max.saturating_mul(4);
+    let is_wal_too_long = wal.bytes_in_use() > log_bytes_max.saturating_mul(WAL_OVERRUN_MAX);
     let reason = if lacks_segments(config, wal) {
         Some(BusyReason::DiskFull)
     } else if is_memory_full {
@@ -67,6 +72,14 @@ pub(crate) fn refuse_proposals(
     multi.refuse_proposals(reason);
     multi.refuse_growth(disk > Fill::Sufficient);
     wal.set_disk_nearly_full(disk > Fill::Sufficient);
+}
+
+/// Returns the write pressure of a log, which rises from 0 at 1.5 times its target size to 255 at the WAL's hard limit.
+/// A healthy WAL stays below that start, although it exceeds its target until the oldest segment is freed.
+fn overrun_pressure(bytes: u64, target_bytes: u64) -> u8 {
+    let start = target_bytes.saturating_add(target_bytes / 2);
+    let span = target_bytes.saturating_mul(WAL_OVERRUN_MAX) - start;
+    (bytes.saturating_sub(start) / (span / 256).max(1)).min(255) as u8
 }
 
 /// Logs when the core becomes too unhealthy to lead, and when it recovers.
@@ -106,6 +119,7 @@ pub(crate) struct Backpressure {
     useful_bytes_max: u64,
     /// The limit that is in effect, given all of these and the disk's free space.
     pub(crate) effective_bytes_max: u64,
+    pub(crate) replay: ReplayBudget,
     /// Whether the disk has had room at some time since the start.
     has_had_room: bool,
 }
@@ -121,12 +135,25 @@ impl Backpressure {
             idle_bytes_max: u64::MAX,
             useful_bytes_max: u64::MAX,
             effective_bytes_max: log_bytes_max,
+            replay: ReplayBudget::new(),
         }
     }
 
     /// Starts the next pass early after a change of settings, so that the WAL's limit is recomputed.
     pub(crate) fn on_tune(&mut self, now: Nanos) {
         self.pass_at = now;
+    }
+
+    /// How much to throttle all writers of the core because snapshots do not keep up with its log, from 0 to 255.
+    pub(crate) fn log_pressure(&self, wal: &Wal) -> u8 {
+        let from_wal = overrun_pressure(wal.bytes_in_use(), self.log_bytes_max);
+        from_wal.max(overrun_pressure(self.replay.bytes, self.replay.bytes_max))
+    }
+
+    /// The size to which the WAL may grow however cheap it is to save the shards.
+    fn shortest_bytes(&self, config: &WorkerConfig) -> u64 {
+        let node_bytes_max = config.wal.bytes_max.saturating_mul(config.cores.into());
+        self.log_bytes_max / SHORTENING_FACTOR.max(node_bytes_max / SHORT_WAL_BYTES)
     }
 
     /// Flushes the shards that hold too much WAL or memory. If the disk is nearly full, frees everything that can
@@ -163,10 +190,12 @@ impl Backpressure {
         } else if is_disk_low {
             (2 * config.wal.segment_bytes_max).min(config.wal.bytes_max / 2)
         } else {
-            let useful = self.useful_bytes_max.max(self.log_bytes_max / SHORTENING_FACTOR_MAX);
+            let useful = self.useful_bytes_max.max(self.shortest_bytes(config));
             self.log_bytes_max.min(useful).min(self.idle_bytes_max)
         };
         multi.free_bases(&wal.bases_due(self.effective_bytes_max));
+        let wal_bytes = config.metrics.wal_bytes.load(Ordering::Relaxed);
+        self.replay.enforce(now, wal_bytes, config.shard.core_log_bytes_max as u64 / 2, multi);
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
 
@@ -207,7 +236,7 @@ impl Backpressure {
 
         // A load that has only just begun has not shown yet how much it makes the shards hold.
         let useful_bytes = WAL_PER_REBASE * pass.rebase_bytes;
-        let is_load_known = wal.bytes_in_use() > self.log_bytes_max / SHORTENING_FACTOR_MAX;
+        let is_load_known = wal.bytes_in_use() > self.shortest_bytes(config);
         if config.shortcuts.shortens_wal && (is_load_known || useful_bytes > self.useful_bytes_max) {
             self.useful_bytes_max = useful_bytes;
         }
@@ -215,5 +244,17 @@ impl Backpressure {
             // An idle WAL may be at most twice as large as its shards' states.
             self.idle_bytes_max = (2 * pass.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_pressure_rises_from_half_over_the_target_to_the_hard_limit() {
+        let at = |mib: u64| overrun_pressure(mib << 20, 512 << 20);
+        assert_eq!([0, 768, 773, 1408, 2043, 2048, 9999].map(at), [0, 0, 1, 128, 255, 255, 255]);
+        assert_eq!([overrun_pressure(0, 0), overrun_pressure(1 << 40, u64::MAX)], [0, 0]);
     }
 }

@@ -1,8 +1,8 @@
 //! [`NodeBudgets`] holds the budgets that the cores of a node share, and `BudgetShare` is one core's share of them.
 //!
-//! Three budgets work this way: memory for Raft logs, disk space for the WAL, and the buffers of watches. Each core
-//! owns an equal part of each, so no core ever waits for another. A fixed division would waste most of a budget
-//! when only one core is busy, so a core may also *borrow* what the others are not using.
+//! Four budgets work this way: memory for Raft logs, now and at a restart, disk space for the WAL, and the buffers of
+//! watches. Each core owns an equal part of each, so no core ever waits for another. A fixed division would waste most
+//! of a budget when only one core is busy, so a core may also *borrow* what the others are not using.
 //!
 //! Half of each part is a reserve that is never lent. A core's *claim* is its usage above that reserve, and the
 //! only shared state is one atomic sum of all claims per budget. During housekeeping each core updates its claim
@@ -24,6 +24,7 @@
 //! A core's limit is never less than its own part. In return, the node's total can exceed the budget for a while,
 //! until the borrowers have given back the excess.
 
+use super::backpressure::Backpressure;
 use crate::protocol::control::figures::CoreLoad;
 use crate::worker::context::Context;
 use floe_shard::changes::WatchLimits;
@@ -41,8 +42,9 @@ pub const SEGMENTS_PER_LOG: u64 = 8;
 /// The state that the cores of one node share.
 #[derive(Default)]
 pub struct NodeBudgets {
-    /// This and the next two fields are the sums of all cores' claims, in bytes.
+    /// This and the next three fields are the sums of all cores' claims, in bytes.
     log_memory: AtomicU64,
+    replay: AtomicU64,
     log_space: AtomicU64,
     watch_buffers: AtomicU64,
     pub(crate) disk_queue: Arc<DiskQueue>,
@@ -54,6 +56,7 @@ pub struct NodeBudgets {
 #[derive(Default)]
 pub(crate) struct BudgetShare {
     log_memory: u64,
+    replay: u64,
     log_space: u64,
     watch_buffers: u64,
     /// The watch limits of the whole node.
@@ -61,9 +64,9 @@ pub(crate) struct BudgetShare {
 }
 
 impl BudgetShare {
-    /// Publishes this core's usage, and raises its limits by whatever the other cores are not using. Returns the
-    /// size to which its WAL may grow. Called during housekeeping.
-    pub(crate) fn renew(&mut self, cx: &mut Context) -> u64 {
+    /// Publishes this core's usage, and raises its limits by whatever the other cores are not using. Called
+    /// during housekeeping.
+    pub(crate) fn renew(&mut self, backpressure: &mut Backpressure, cx: &mut Context) {
         let node_budgets = &cx.config.node_budgets;
         let cores = u64::from(cx.config.cores);
         // Replaces this core's claim on one budget, and returns its limit.
@@ -98,6 +101,8 @@ impl BudgetShare {
         let part = cx.config.shard.core_log_bytes_max as u64;
         let borrowed = limit(&node_budgets.log_memory, &mut self.log_memory, used, part) - part;
         cx.multi.lend_log_memory(borrowed as usize);
+        let replay = &mut backpressure.replay;
+        replay.bytes_max = limit(&node_budgets.replay, &mut self.replay, replay.bytes, part);
 
         let used = cx.wal.bytes_in_use();
         let part = cx.config.wal.bytes_max;
@@ -105,6 +110,6 @@ impl BudgetShare {
         if cores > 1 {
             cx.wal.limit_segments(1 << (used.max(part) / SEGMENTS_PER_LOG).max(1).ilog2());
         }
-        limit(&node_budgets.log_space, &mut self.log_space, used, part)
+        backpressure.log_bytes_max = limit(&node_budgets.log_space, &mut self.log_space, used, part);
     }
 }

@@ -1,8 +1,9 @@
 //! [`WriteThrottle`] slows down the writers of shards whose flushes or compactions are falling
-//! behind, long before the store would have to reject writes.
+//! behind, long before the store would have to reject writes. It does the same for all shards of a core whose WAL has
+//! outgrown its target (`backpressure.rs`).
 //!
 //! A throttled write is executed immediately, and only its response is delayed. Nothing is reordered, and reads and
-//! followers are not held up. Responses are released at a byte rate that depends on the store's write pressure on a
+//! followers are not held up. Responses are released at a byte rate that depends on the write pressure on a
 //! scale from 0 to 255. The rate starts at 250 MB/s per core and halves with every 32 points, down to about 1 MB/s. A
 //! caller with a bounded number of writes in flight therefore settles at a rate that the store can sustain.
 

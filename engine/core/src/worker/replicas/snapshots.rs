@@ -3,7 +3,8 @@
 //! own files.
 //!
 //! A WAL record may name a snapshot only after the file has been saved and its directory synced. A file that no
-//! record names is never restored, and is removed at startup. A snapshot therefore needs no temporary name.
+//! record names is never restored, and is removed at startup. A snapshot therefore needs no temporary name. The files
+//! that are saved during one sync of the directory share the next one.
 //!
 //! A snapshot that may be small enough for the WAL is serialized in memory first. It gets a file only if it turns out
 //! not to fit (`shard/src/replica/wal_snapshot.rs`).
@@ -14,7 +15,7 @@ use floe_raft::{ReplicaId, if_planted};
 use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
 use floe_shard::state_machine::Job;
 use floe_shard::{MultiRaft, ShardId};
-use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskPath, DiskResult, OpId, OpOwner};
+use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskError, DiskPath, DiskResult, OpId, OpOwner};
 use std::collections::BTreeMap;
 
 /// The directory of the snapshots, relative to the data directory.
@@ -39,14 +40,21 @@ pub fn snapshot_shard(name: &str) -> Option<ShardId> {
 
 #[derive(Clone, Copy)]
 enum SnapshotStep {
-    Serialize,
+    Serialize { is_small: bool },
     Save,
-    /// The snapshot has been saved with this size, and its directory is being synced.
-    Sync(u64),
+}
+
+/// A snapshot whose file is saved, but whose name is not durable yet.
+struct SavedFile {
+    shard: ShardId,
+    replica: ReplicaId,
+    generation: u64,
+    len: u64,
 }
 
 enum SnapshotOp {
     Save { shard: ShardId, replica: ReplicaId, generation: u64, step: SnapshotStep },
+    SyncDirectory(Vec<SavedFile>),
     Read { token: u64, len: usize },
     Remove,
     Job { token: u64 },
@@ -57,18 +65,21 @@ enum SnapshotOp {
 pub struct Snapshots {
     ops: BTreeMap<u64, SnapshotOp>,
     last_op_number: u64,
+    /// While the directory is being synced, the files that wait for its next sync.
+    next_sync: Option<Vec<SavedFile>>,
 }
 
 impl Snapshots {
     /// Starts to save a snapshot.
     pub fn save(&mut self, save: DumpSave, multi: &MultiRaft, calls: &mut DiskCalls) {
         let is_wal_candidate = multi.is_wal_candidate(&save);
+        let is_small = multi.is_small_save(&save);
         let DumpSave { shard, replica, generation, data, is_long } = save;
         let path = snapshot_path(shard, replica, generation);
         let (step, call) = if is_wal_candidate {
-            (SnapshotStep::Serialize, DiskCall::Serialize { path, data })
+            (SnapshotStep::Serialize { is_small }, DiskCall::Serialize { path, data, is_small })
         } else {
-            (SnapshotStep::Save, DiskCall::Save { path, data, is_long })
+            (SnapshotStep::Save, DiskCall::Save { path, data, is_long, is_small })
         };
         self.issue(SnapshotOp::Save { shard, replica, generation, step }, call, calls);
     }
@@ -103,35 +114,44 @@ impl Snapshots {
         calls: &mut DiskCalls,
     ) {
         match self.ops.remove(&number).expect("a completion names a call in flight") {
-            SnapshotOp::Save { shard, replica, generation, step } => {
-                let mut report = |saved| multi.dump_saved(shard, replica, generation, saved);
-                let (step, call) = match (step, result) {
-                    (_, Err(error)) => {
-                        throttled!(WARN, "cannot save a snapshot; will retry", shard = shard.0, generation, %error);
-                        return report(Err(error.to_string()));
+            SnapshotOp::Save { shard, replica, generation, step } => match (step, result) {
+                (_, Err(error)) => report_failure(shard, replica, generation, &error, multi),
+                (SnapshotStep::Serialize { is_small }, Ok(DiskDone::Read(snapshot))) => {
+                    if wal_has_room(shard, snapshot.len())
+                        && multi.keep_in_wal(shard, replica, generation, &snapshot)
+                    {
+                        return;
                     }
-                    (SnapshotStep::Serialize, Ok(DiskDone::Read(snapshot))) => {
-                        if wal_has_room(shard, snapshot.len())
-                            && multi.keep_in_wal(shard, replica, generation, &snapshot)
-                        {
-                            return;
-                        }
-                        let path = snapshot_path(shard, replica, generation);
-                        (
-                            SnapshotStep::Save,
-                            DiskCall::Save { path, data: Box::new(snapshot), is_long: false },
-                        )
+                    let path = snapshot_path(shard, replica, generation);
+                    let call = DiskCall::Save { path, data: Box::new(snapshot), is_long: false, is_small };
+                    self.issue(
+                        SnapshotOp::Save { shard, replica, generation, step: SnapshotStep::Save },
+                        call,
+                        calls,
+                    );
+                }
+                (SnapshotStep::Save, Ok(DiskDone::Saved(len))) => {
+                    if_planted!(Planted::DumpNameNotSynced =>
+                        return multi.dump_saved(shard, replica, generation, Ok(len)));
+                    let file = SavedFile { shard, replica, generation, len };
+                    // A sync that has already begun may miss the new name.
+                    match &mut self.next_sync {
+                        Some(files) => files.push(file),
+                        None => self.sync_directory(vec![file], calls),
                     }
-                    (SnapshotStep::Save, Ok(DiskDone::Saved(len))) => {
-                        if_planted!(Planted::DumpNameNotSynced => return report(Ok(len)));
-                        (SnapshotStep::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
+                }
+                (_, Ok(other)) => panic!("saving a snapshot completed with {other:?}"),
+            },
+            SnapshotOp::SyncDirectory(files) => {
+                for SavedFile { shard, replica, generation, len } in files {
+                    match &result {
+                        Ok(_) => multi.dump_saved(shard, replica, generation, Ok(len)),
+                        Err(error) => report_failure(shard, replica, generation, error, multi),
                     }
-                    (SnapshotStep::Serialize | SnapshotStep::Save, Ok(other)) => {
-                        panic!("saving a snapshot completed with {other:?}")
-                    }
-                    (SnapshotStep::Sync(len), _) => return report(Ok(len)),
-                };
-                self.issue(SnapshotOp::Save { shard, replica, generation, step }, call, calls);
+                }
+                if let Some(files) = self.next_sync.take().filter(|files| !files.is_empty()) {
+                    self.sync_directory(files, calls);
+                }
             }
             SnapshotOp::Read { token, len } => multi.dump_read(token, read_bytes(result, len)),
             SnapshotOp::Job { token } => {
@@ -158,11 +178,27 @@ impl Snapshots {
         self.ops.is_empty()
     }
 
+    fn sync_directory(&mut self, files: Vec<SavedFile>, calls: &mut DiskCalls) {
+        self.next_sync = Some(Vec::new());
+        self.issue(SnapshotOp::SyncDirectory(files), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() }, calls);
+    }
+
     fn issue(&mut self, op: SnapshotOp, call: DiskCall, calls: &mut DiskCalls) {
         self.last_op_number += 1;
         self.ops.insert(self.last_op_number, op);
         calls.push((OpId { owner: OpOwner::Store, number: self.last_op_number }, call));
     }
+}
+
+fn report_failure(
+    shard: ShardId,
+    replica: ReplicaId,
+    generation: u64,
+    error: &DiskError,
+    multi: &mut MultiRaft,
+) {
+    throttled!(WARN, "cannot save a snapshot; will retry", shard = shard.0, generation, %error);
+    multi.dump_saved(shard, replica, generation, Err(error.to_string()));
 }
 
 fn read_bytes(result: DiskResult, len: usize) -> Result<Bytes, String> {

@@ -209,7 +209,7 @@ impl Boot {
         let bytes = self.record.as_ref().expect("set before it is saved").encode();
         self.issue(
             BootStep::Save,
-            DiskCall::Save { path: FILE_NEW.into(), data: Box::new(bytes), is_long: false },
+            DiskCall::Save { path: FILE_NEW.into(), data: Box::new(bytes), is_long: false, is_small: false },
             calls,
         );
     }
