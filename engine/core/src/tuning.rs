@@ -49,6 +49,8 @@ pub struct Shortcuts {
     pub snapshot_cost_bytes: u64,
     /// A snapshot of at most this size is stored in the WAL instead of a file (`shard/src/replica/wal_snapshot.rs`).
     pub wal_snapshot_bytes_max: usize,
+    /// Caps a core's share of the log that a restart may replay (`worker/admission/replay_budget.rs`).
+    pub replay_bytes_max: u64,
     /// Whether transactions may read decided parts and published views (`shard/src/multi_raft/transactions.rs`).
     pub transactions: bool,
 }
@@ -62,6 +64,7 @@ impl Default for Shortcuts {
             trimmed_wal_bytes_min: 32 << 20,
             snapshot_cost_bytes: 128 << 10,
             wal_snapshot_bytes_max: 128 << 10,
+            replay_bytes_max: u64::MAX,
             transactions: true,
         }
     }

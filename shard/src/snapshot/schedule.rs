@@ -253,7 +253,8 @@ impl SnapshotSchedule {
 
         let mean = sum / table.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
-            if rank == 0 || size >= mean {
+            // Saving short logs would not help while a long one is being saved, or cannot be.
+            if size >= mean || rank == 0 && reason != SnapshotReason::PickedForReplay {
                 self.request_for(reason, slot, &mut table[slot]);
             }
         }

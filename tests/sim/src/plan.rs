@@ -392,6 +392,9 @@ impl RunPlan {
         // Simulated snapshots are small too, so some seeds lower the limit to get both kinds.
         let limits = [all.wal_snapshot_bytes_max, 256, 1024];
         let all = Shortcuts { wal_snapshot_bytes_max: limits[(self.seed / 4 % 3) as usize], ..all };
+        // Their logs would never fill the budget for a replay either.
+        let limits_replay = self.machine == Machine::RealStore && self.seed % 5 == 2;
+        let all = Shortcuts { replay_bytes_max: if limits_replay { 2 << 10 } else { u64::MAX }, ..all };
         let none = Shortcuts {
             fast_path: false,
             unread_views_max: 1,

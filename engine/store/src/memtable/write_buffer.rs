@@ -15,12 +15,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use floe_os::environment;
 use floe_shard::Pressure;
 use parking_lot::Mutex;
 
 /// A charge may differ from its memtable's size by at most `1 / LAG_PART`, and by at most `LAG_BYTES_MAX`.
 const LAG_DIVISOR: u64 = 32;
 const LAG_BYTES_MAX: u64 = 32 << 10;
+/// A smaller memtable frees too little to be flushed in place of a checkpoint.
+const EARLY_FLUSH_BYTES_MIN: u64 = 8 << 10;
 
 /// Returns a memtable's size class. Each class is twice as large as the previous one. Memtables below 8 KiB are in
 /// class 0 and are not counted.
@@ -77,8 +80,9 @@ impl WriteBuffer {
 
     /// Whether memory is short, and a memtable of this size is among the first to be flushed.
     pub(crate) fn is_next_to_flush(&self, bytes: u64) -> bool {
-        let class = class_of(bytes);
-        self.pressure() != Pressure::None && class > 0 && class + 1 >= self.top_class.load(Ordering::Relaxed)
+        self.pressure() != Pressure::None
+            && bytes >= environment::limit(EARLY_FLUSH_BYTES_MIN)
+            && class_of(bytes) + 1 >= self.top_class.load(Ordering::Relaxed)
     }
 
     fn reclassify(&self, from: u32, to: u32) {

@@ -2,6 +2,7 @@
 
 use crate::fixture::{GUARD, eventually, holds, temp_dir};
 use floe::Engine;
+use std::time::Duration;
 
 #[test]
 fn restart_replays_no_more_than_the_log_memory() {
@@ -21,11 +22,15 @@ fn restart_replays_no_more_than_the_log_memory() {
             put.wait().unwrap();
         }
     }
-    // Each checkpoint covers at most 360 KiB.
-    eventually(|| holds(engine.metrics().store_checkpoints, |&checkpoints| checkpoints >= 40));
+    // A checkpoint covers about 360 KiB at most. The writes keep the WAL from shrinking just because it is idle.
+    eventually(|| {
+        client.put_blocking(keys[0], vec![ROUNDS; 4 << 10]).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+        holds(engine.metrics().store_checkpoints, |&checkpoints| checkpoints >= 40)
+    });
     assert_eq!(engine.metrics().store_flushes, 0, "small memtables need no SSTable");
     // Lets the core save the rest of the excess, one shard per tick.
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    std::thread::sleep(Duration::from_secs(2));
     engine.shutdown();
 
     let engine = open();

@@ -101,7 +101,9 @@ impl BudgetShare {
         let part = cx.config.shard.core_log_bytes_max as u64;
         let borrowed = limit(&node_budgets.log_memory, &mut self.log_memory, used, part) - part;
         cx.multi.lend_log_memory(borrowed as usize);
+
         let replay = &mut backpressure.replay;
+        let part = part.min(cx.config.shortcuts.replay_bytes_max);
         replay.bytes_max = limit(&node_budgets.replay, &mut self.replay, replay.bytes, part);
 
         let used = cx.wal.bytes_in_use();
