@@ -6,10 +6,11 @@
 //! (`view.rs`).
 //!
 //! A conditional write may need a row from disk. For example, suppose that a command requires key `k` to have
-//! version 7. If no memtable knows `k` and no filter in memory rules it out, `apply` returns `Pending` without
+//! version 7. If neither the memtables nor the caches know `k` (`cached_reads.rs`), `apply` returns `Pending` without
 //! changing anything. A background job then reads `k`, and the command is applied again with the result
 //! ([`Fetched`]).
 
+mod cached_reads;
 mod internals;
 mod preread;
 #[cfg(test)]
@@ -26,7 +27,7 @@ use super::snapshot_format::{self, FullSnapshot};
 use super::state_hash::chain;
 use super::stores::{Stores, TreeHandle};
 use super::transfer::staging::{StagedTree, Staging};
-use super::tree::{Tables, stored_keys_of_range};
+use super::tree::Tables;
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
@@ -40,13 +41,12 @@ use floe_shard::{
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// One in this many commands is timed, because timing costs as much as a small command. The number is prime so that
 /// the samples do not align with the batches in which rows enter the memtable.
 const APPLIED_PER_MEASURED: u64 = 61;
-
-/// A memtable with more deleted ranges than this is assumed to free much space.
-const RANGES_MAX: usize = 256;
 
 /// The durable state of one shard's replica.
 pub struct LsmStore {
@@ -79,6 +79,8 @@ pub struct LsmStore {
     /// The counter values that the last batch computed.
     sums: Sums,
     fetched: Fetched,
+    /// See [`StoreInternals::blocks_read`]. Only the core uses it.
+    blocks_read: AtomicU32,
     /// Whether this store is a backup's copy of a shard. It is never compacted, because that would duplicate all
     /// the SSTables that it shares with the shard.
     is_frozen: bool,
@@ -111,6 +113,7 @@ impl LsmStore {
             range: KeyRange::all(),
             sums: Sums::default(),
             fetched: Fetched::default(),
+            blocks_read: AtomicU32::new(0),
             is_frozen: false,
             has_failed_flush: false,
             has_urgent_debt: false,
@@ -184,20 +187,7 @@ impl LsmStore {
         if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
-        // Evaluate the conditions from memory only. A key that cannot be resolved there makes the command
-        // `Pending`.
-        let Self { active, sealed, tree_handle, fetched, .. } = self;
-        let evaluated = fetched.judge(batch, |key| {
-            let key = key.to_bytes();
-            let in_sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
-            let in_memtables = active.lock().drained().get(&key).or_else(in_sealed);
-            if in_memtables.is_some() {
-                return in_memtables;
-            }
-            let is_absent = tree_handle.tables().is_none_or(|tables| tables.filters_rule_out(&key));
-            is_absent.then_some(None)
-        });
-        let sums = match evaluated {
+        let sums = match self.evaluate_conditions(batch) {
             Ok(sums) => sums,
             Err(result) => return result,
         };
@@ -402,7 +392,8 @@ impl StateMachine for LsmStore {
     }
 
     /// Returns `None` if a real flush is needed: the memtable is large or has deleted ranges, or a failure or a
-    /// split has left work for a flush.
+    /// split has left work for a flush. It also declines if the memtable is about to be flushed to free memory, because
+    /// the checkpoint would be wasted.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         let flushed = self.tree_handle.tables().and_then(|tables| tables.flushed.clone());
@@ -419,11 +410,13 @@ impl StateMachine for LsmStore {
             || self.origin.is_some()
             || !self.retired.is_empty()
             || flushed.as_ref().is_some_and(|flushed| !flushed.has_range(&head.descriptor.range));
-        if !is_small || has_deleted_ranges || has_work_for_flush {
+        let is_flush_due = self.stores.write_buffer().is_next_to_flush(memtable.bytes());
+        if !is_small || has_deleted_ranges || has_work_for_flush || is_flush_due {
             return None;
         }
 
         self.applied_bytes = 0;
+        self.stores.checkpoints.fetch_add(1, Relaxed);
         Some(Box::new(Checkpoint {
             hash: self.hash,
             index: head.mark.index,
@@ -460,13 +453,7 @@ impl StateMachine for LsmStore {
     }
 
     fn is_mostly_deleted(&self) -> bool {
-        let Some(tables) = self.tree_handle.tables() else { return false };
-        let mut active = self.active.lock();
-        let (rows, ranges) = active.deletions();
-        // Estimating many ranges would stall the core.
-        ranges.len() > RANGES_MAX
-            || tables.may_free_much_by(rows, ranges.to_vec().iter().map(stored_keys_of_range))
-            || shrinkage::frees_much(&self.tree_handle, &mut active)
+        shrinkage::frees_much(&self.tree_handle, &mut self.active.lock())
     }
 
     fn pressure(&self) -> Pressure {

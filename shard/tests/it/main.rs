@@ -27,6 +27,7 @@ mod sessions;
 mod shard_map;
 mod shared_buffers;
 mod staging;
+mod store_internals;
 mod support;
 
 use bytes::Bytes;

@@ -2,7 +2,9 @@
 //! backpressure and maintenance.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
+use floe_os::environment;
 use floe_raft::Index;
 use floe_shard::transaction::with_keys_read;
 use floe_shard::{
@@ -13,8 +15,10 @@ use super::LsmStore;
 use crate::estimate::estimate;
 use crate::memtable::Entry;
 use crate::transfer::export::{TreeExport, UnflushedState};
-use crate::tree::ReadTier;
 use crate::view::LsmView;
+
+/// A flush of less than this takes longer to sync than to write.
+const SMALL_FLUSH_BYTES: u64 = 1 << 20;
 
 impl StoreInternals for LsmStore {
     fn supports_transactions(&self) -> bool {
@@ -22,23 +26,23 @@ impl StoreInternals for LsmStore {
     }
 
     fn row_now(&self, key: &[u8]) -> Option<Entry> {
-        let active = self.active.lock().drained().get(key);
-        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.get(key));
-        let in_tables = || self.published_tables().map_or(Some(None), |tables| tables.get_now(key));
-        active.or_else(sealed).or_else(in_tables)
+        self.cached_row(key)
     }
 
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
-        let active = self.active.lock().drained().version(key);
-        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.version(key));
-        let in_tables = || {
-            self.published_tables().map_or(Some(None), |tables| tables.version(key, ReadTier::PageCache).ok())
-        };
-        active.or_else(sealed).or_else(in_tables)
+        self.cached_version(key)
+    }
+
+    fn blocks_read(&self) -> u32 {
+        self.blocks_read.load(Relaxed)
     }
 
     fn suits_wal_snapshots(&self) -> bool {
         true
+    }
+
+    fn is_flush_small(&self) -> bool {
+        self.unflushed_bytes() < environment::limit(SMALL_FLUSH_BYTES)
     }
 
     fn freeze(&mut self) {

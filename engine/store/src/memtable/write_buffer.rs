@@ -15,12 +15,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use floe_os::environment;
 use floe_shard::Pressure;
 use parking_lot::Mutex;
 
 /// A charge may differ from its memtable's size by at most `1 / LAG_PART`, and by at most `LAG_BYTES_MAX`.
 const LAG_DIVISOR: u64 = 32;
 const LAG_BYTES_MAX: u64 = 32 << 10;
+/// A smaller memtable frees too little to be flushed in place of a checkpoint.
+const EARLY_FLUSH_BYTES_MIN: u64 = 8 << 10;
 
 /// Returns a memtable's size class. Each class is twice as large as the previous one. Memtables below 8 KiB are in
 /// class 0 and are not counted.
@@ -73,6 +76,13 @@ impl WriteBuffer {
         // further sixteenth of the buffer.
         let sixteenths = (self.used().saturating_sub(self.max / 2) / (self.max / 16).max(1)).min(6);
         class_of(bytes) + (1 << sixteenths) >= self.top_class.load(Ordering::Relaxed)
+    }
+
+    /// Whether memory is short, and a memtable of this size is among the first to be flushed.
+    pub(crate) fn is_next_to_flush(&self, bytes: u64) -> bool {
+        self.pressure() != Pressure::None
+            && bytes >= environment::limit(EARLY_FLUSH_BYTES_MIN)
+            && class_of(bytes) + 1 >= self.top_class.load(Ordering::Relaxed)
     }
 
     fn reclassify(&self, from: u32, to: u32) {
