@@ -134,7 +134,7 @@ pub use floe_core::placement::{
 };
 pub use floe_core::protocol::codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 #[doc(hidden)]
-pub use floe_core::protocol::control::figures::{CoreLoad, NodeFigures};
+pub use floe_core::protocol::control::node_metrics::{CoreLoad, NodeMetrics};
 pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
 pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;

@@ -22,7 +22,7 @@ use crate::load::prefix;
 use crate::load::worker::Target;
 use floe::cli::signals::StopSignals;
 use floe::remote::Connector;
-use floe::{Client, ClusterNode, ClusterStatus, Member, NodeFigures, NodeId, NodeState, Setting, Settings};
+use floe::{Client, ClusterNode, ClusterStatus, Member, NodeId, NodeMetrics, NodeState, Setting, Settings};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -41,7 +41,7 @@ pub struct ExternalCluster {
     nodes: Vec<ClusterNode>,
     /// The latest metrics for each node and boot epoch. Keeping earlier epochs ensures that the sums never
     /// decrease, even if a node stops or restarts.
-    metrics: Mutex<BTreeMap<(u64, u64), NodeFigures>>,
+    metrics: Mutex<BTreeMap<(u64, u64), NodeMetrics>>,
     footprint: Mutex<Footprint>,
     janitor: Janitor,
     /// The settings from `--set`, which apply throughout the run.

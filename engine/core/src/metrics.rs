@@ -5,7 +5,7 @@
 
 use crate::op::Op;
 use crate::protocol::control::Notice;
-use crate::protocol::control::figures::CoreLoad;
+use crate::protocol::control::node_metrics::CoreLoad;
 use crate::protocol::transaction::{ContendedKey, LockedKey};
 use floe_os::counter::Counter;
 pub use floe_os::latency::Latency;

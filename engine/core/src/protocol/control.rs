@@ -12,8 +12,8 @@
 
 pub mod check;
 mod driver_kind;
-pub mod figures;
 pub mod listing;
+pub mod node_metrics;
 mod tls;
 
 pub use crate::op::{ControlError, MetaResult};
@@ -133,7 +133,7 @@ pub enum ControlReply {
     /// The keys, most contended first.
     ContendedKeys(Vec<ContendedKey>),
     /// The node's counters and the load of its cores.
-    Metrics(Box<figures::NodeFigures>),
+    Metrics(Box<node_metrics::NodeMetrics>),
     /// The id is durable, or will be recorded when the peer connects.
     RecordStore,
 }

@@ -12,7 +12,7 @@ use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_core::placement::{ClusterStatus, ClusterVersion, MetaReply, MetaRequest, StuckOrder};
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::check::{CheckReply, CheckStep};
-use floe_core::protocol::control::figures::NodeFigures;
+use floe_core::protocol::control::node_metrics::NodeMetrics;
 use floe_core::protocol::control::{
     CompactOrder, CompactionProgress, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
@@ -143,9 +143,9 @@ impl Connector {
         &self,
         endpoint: &str,
         limit: Duration,
-    ) -> Result<Option<NodeFigures>, ConnectError> {
+    ) -> Result<Option<NodeMetrics>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Metrics, limit)? {
-            Ok(ControlReply::Metrics(figures)) => Ok(Some(*figures)),
+            Ok(ControlReply::Metrics(metrics)) => Ok(Some(*metrics)),
             Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }

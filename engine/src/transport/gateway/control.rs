@@ -96,7 +96,7 @@ impl ClientContext {
             ControlRequest::Losses(losses) => {
                 Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
             }
-            ControlRequest::Metrics => Ok(ControlReply::Metrics(gateway.figures().into())),
+            ControlRequest::Metrics => Ok(ControlReply::Metrics(gateway.node_metrics().into())),
             ControlRequest::Absent => Ok(ControlReply::Absent(gateway.absent())),
             ControlRequest::Check(id, step) => {
                 let cells = gateway.shared.cells.clone();

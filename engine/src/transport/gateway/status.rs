@@ -8,7 +8,7 @@ use floe_core::metrics;
 use floe_core::metrics::{CoreMetrics, Metrics};
 use floe_core::protocol::codec::{CoreStatus, NodeStatus, ReplicaStatus};
 use floe_core::protocol::control::Notice;
-use floe_core::protocol::control::figures::NodeFigures;
+use floe_core::protocol::control::node_metrics::NodeMetrics;
 use floe_os::clock;
 use floe_shard::{ReplicaPlace, ReplicaRole, ShardId, ShardStatus};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl Gateway {
         Some(Notice::new(true, format!("node {}: {}", self.node.0, self.node_fault()?)))
     }
 
-    pub(super) fn figures(&self) -> NodeFigures {
+    pub(super) fn node_metrics(&self) -> NodeMetrics {
         let mut sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
         self.shared.cells.served.add_to(&mut sum);
         let config = self.tuner.settings().config;
@@ -41,7 +41,7 @@ impl Gateway {
             .wal_write_latency
             .iter_recorded()
             .map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value()));
-        NodeFigures {
+        NodeMetrics {
             boot_epoch: self.boot_epoch,
             counters: sum.counters().into_iter().map(|(name, _, value)| (name.into(), value)).collect(),
             cpu_ns: clock::cpu_ns(),

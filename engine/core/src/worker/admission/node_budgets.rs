@@ -24,7 +24,7 @@
 //! A core's limit is never less than its own part. In return, the node's total can exceed the budget for a while,
 //! until the borrowers have given back the excess.
 
-use crate::protocol::control::figures::CoreLoad;
+use crate::protocol::control::node_metrics::CoreLoad;
 use crate::worker::context::Context;
 use floe_shard::changes::WatchLimits;
 use floe_wal::DiskQueue;

@@ -3,7 +3,7 @@
 
 use crate::placement::Load;
 use crate::placement::slowness::NodeLatencies;
-use crate::protocol::control::figures::CoreLoad;
+use crate::protocol::control::node_metrics::CoreLoad;
 use crate::worker::context::Context;
 use floe_raft::Nanos;
 use floe_shard::CoreHealth;

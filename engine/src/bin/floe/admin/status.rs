@@ -17,7 +17,7 @@ use floe::remote::Connector;
 use floe::rows::escape;
 use floe::{
     Balance, ClusterStatus, ClusterVersion, ContendedKey, DriverKind, HeldCheckpoints, KeyRange, LockedKey,
-    MapInfo, NodeFigures, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
+    MapInfo, NodeMetrics, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,7 +88,7 @@ pub struct Node {
     /// Keys that have been locked for a long time in the shards that this node leads.
     locked: Vec<LockedKey>,
     contended: Vec<ContendedKey>,
-    load_metrics: Option<NodeFigures>,
+    load_metrics: Option<NodeMetrics>,
     checkpoints: Option<HeldCheckpoints>,
 }
 

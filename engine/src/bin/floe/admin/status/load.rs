@@ -1,6 +1,6 @@
 //! The section of `floe status` about load: busy cores, hot shards, slow nodes and slow links.
 
-use floe::{KeyRange, NodeFigures};
+use floe::{KeyRange, NodeMetrics};
 use floe_core::key_text::escape;
 use floe_core::placement::slowness::{NodeLatencies, SLOW_NS, Slowness, slow_nodes};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ const NAMED_MAX: usize = 5;
 
 /// The load metrics of the nodes that reported any.
 pub struct Load<'a> {
-    pub nodes: BTreeMap<u64, &'a NodeFigures>,
+    pub nodes: BTreeMap<u64, &'a NodeMetrics>,
     pub ranges: &'a BTreeMap<u64, KeyRange>,
 }
 
@@ -80,7 +80,7 @@ impl Load<'_> {
 
     pub fn text(&self) -> String {
         let mut out = String::new();
-        for (node, NodeFigures { cores, .. }) in &self.nodes {
+        for (node, NodeMetrics { cores, .. }) in &self.nodes {
             let rate: u64 = cores.iter().map(|core| core.requests_per_second).sum();
             if rate == 0 {
                 continue;
@@ -143,7 +143,7 @@ mod tests {
             let log_write_ns = Some(log * 1_000_000);
             let round_trips = vec![(next, trip * 1_000_000)];
             let cores = vec![CoreLoad { log_write_ns, round_trips, ..CoreLoad::default() }];
-            NodeFigures { cores, round_trip_ns_max: 120_000_000, ..NodeFigures::default() }
+            NodeMetrics { cores, round_trip_ns_max: 120_000_000, ..NodeMetrics::default() }
         }));
         Load { nodes: (1..).zip(&metrics).collect(), ranges: &BTreeMap::new() }.warnings()
     }

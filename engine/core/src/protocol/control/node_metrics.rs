@@ -6,7 +6,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// A node's counters since it started, and the recent load of its cores.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeFigures {
+pub struct NodeMetrics {
     pub boot_epoch: u64,
     /// The cores' metrics, by name.
     pub counters: Vec<(String, u64)>,
@@ -20,7 +20,7 @@ pub struct NodeFigures {
     pub cores: Vec<CoreLoad>,
 }
 
-impl NodeFigures {
+impl NodeMetrics {
     pub fn counter(&self, name: &str) -> u64 {
         self.counters.iter().find(|(counter, _)| counter == name).map_or(0, |(_, value)| *value)
     }
