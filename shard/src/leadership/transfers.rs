@@ -144,8 +144,11 @@ impl LeaderTransfers {
         while self.has_room()
             && let Some((shard, node)) = self.preferred.pop_first()
         {
+            // A follower that is copying the shard would have to start over with another leader.
             let is_free = |replica: &Replica| {
-                replica.work.current_move.is_none() && replica.raft.transfer_target().is_none()
+                replica.work.current_move.is_none()
+                    && !replica.work.outgoing.is_sending_files()
+                    && replica.raft.transfer_target().is_none()
             };
             let Some(slot) = table.slot(shard).filter(|&slot| is_free(&table[slot])) else { continue };
             let is_suitable = |to: &Successor| to.node == node && to.is_ready && to.health == CoreHealth::Fit;

@@ -15,6 +15,11 @@
 //!    core can free those on its own, by saving snapshots. Uncommitted entries depend on other cores, which may in
 //!    turn be full of entries that wait for this one, so rejecting commands because of them could deadlock.
 //!
+//! The transfer of a large shard under load can pin more log than the budget holds. If it ended while the core is
+//! pressed, the log that the follower needs next would be dropped, and the whole shard sent again, perhaps forever. A
+//! transfer of files is therefore restarted from a newer snapshot before that, at three eighths of the budget. This is
+//! cheap, because the follower keeps the files that it has.
+//!
 //! The first two stages end only at three quarters of the level at which they begin, so that they do not flap with
 //! every entry. The byte count is updated after each replica's step, and these two stages after each turn of the
 //! core. The third stage and the search for log to drop run once per heartbeat interval.
@@ -24,6 +29,7 @@ use super::schedule::SnapshotSchedule;
 use super::sender;
 use crate::outbox::TurnOutbox;
 use crate::replica::Replica;
+use crate::snapshot_state::Transfer;
 use crate::table::ReplicaTable;
 use std::cmp::Reverse;
 
@@ -90,12 +96,15 @@ impl LogBudget {
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
+        let max = table.config().core_log_bytes_max + self.borrowed;
+        let target_bytes = max / 8 * 3;
+        if self.bytes >= target_bytes {
+            self.restart_long_transfer(max / 8, schedule, table, outbox);
+        }
         if !self.is_pressed && !self.refuses_appends {
             return;
         }
 
-        let max = table.config().core_log_bytes_max + self.borrowed;
-        let target_bytes = max / 8 * 3;
         self.drop_for_laggards(target_bytes, table);
         if self.bytes >= max / 4 * 3 {
             self.abort_costliest_transfer(table, outbox);
@@ -122,6 +131,27 @@ impl LogBudget {
                 return;
             }
             self.compact(&mut table[slot], None);
+        }
+    }
+
+    /// Restarts the transfers of files of the shard with the most log, if that is at least `log_bytes_min`.
+    fn restart_long_transfer(
+        &mut self,
+        log_bytes_min: usize,
+        schedule: &mut SnapshotSchedule,
+        table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
+    ) {
+        let sending = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending_files());
+        let largest = sending.map(|(slot, replica)| (replica.raft.log_bytes(), slot)).max();
+        let Some((log_bytes, slot)) = largest.filter(|&(bytes, _)| bytes >= log_bytes_min) else { return };
+        if saved_bytes(&table[slot]) >= log_bytes / 2 {
+            let reason = "the transfer continues from a newer snapshot, to free the Raft log";
+            sender::fail(slot, Transfer::is_pulling_files, reason, table, outbox);
+            self.compact(&mut table[slot], None);
+        } else if table[slot].save.unsaved_bytes >= log_bytes / 2 && table[slot].save.may_queue(table.now()) {
+            // Only log that the shard's own snapshot covers can be dropped.
+            schedule.request(slot, table);
         }
     }
 

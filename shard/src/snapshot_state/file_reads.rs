@@ -33,11 +33,20 @@ pub(super) struct FileReads {
     reading: Option<(u64, FilePosition, JobResult<Bytes>)>,
     pub(super) percent: u8,
     has_pulled: bool,
+    /// Whether the follower has requested the last byte of the last file.
+    pub(super) has_pulled_all: bool,
 }
 
 impl FileReads {
     pub(super) fn new(export: Arc<dyn Export>) -> Self {
-        Self { export, waiting: VecDeque::new(), reading: None, percent: 0, has_pulled: false }
+        Self {
+            export,
+            waiting: VecDeque::new(),
+            reading: None,
+            percent: 0,
+            has_pulled: false,
+            has_pulled_all: false,
+        }
     }
 
     /// Whether the follower has requested nothing but the manifest so far.
@@ -57,6 +66,8 @@ impl FileReads {
         }
         self.has_pulled = true;
         self.percent = self.export.percent_before(position);
+        let end = FilePosition { offset: position.offset + u64::from(len), ..position };
+        self.has_pulled_all = self.export.percent_before(end) == 100;
         self.maybe_read(shard, outbox);
     }
 

@@ -93,6 +93,13 @@ impl Transfer {
         self.offered.is_none()
     }
 
+    /// Whether the follower is part of the way through the files of a manifest. It keeps what it has received if the
+    /// transfer fails, but that is useful only with the same leader.
+    pub(crate) fn is_pulling_files(&self) -> bool {
+        let files = self.offered.as_ref().and_then(|offered| offered.files.as_ref());
+        files.is_some_and(|files| !files.is_untouched() && !files.has_pulled_all)
+    }
+
     fn sending(&mut self, generation: u64) -> Option<&mut Offered> {
         self.offered.as_mut().filter(|offered| offered.generation == generation)
     }
@@ -183,6 +190,11 @@ impl Outgoing {
     /// Whether a follower has been offered a snapshot, and has not received all of it yet.
     pub(crate) fn is_sending(&self) -> bool {
         !self.transfers.iter().all(Transfer::is_waiting)
+    }
+
+    /// Whether a follower [is pulling files](Transfer::is_pulling_files).
+    pub(crate) fn is_sending_files(&self) -> bool {
+        self.transfers.iter().any(Transfer::is_pulling_files)
     }
 
     /// Whether all waiting followers understand manifests.

@@ -38,11 +38,19 @@ struct FolderUsage {
     last_used_at: Instant,
     /// How many bytes the folder's transfer still has to write.
     reserved_bytes: u64,
+    /// Whether the complete files were verified in an earlier attempt. The transfer of a large shard can take many
+    /// attempts, and would make no progress if each of them read all files again.
+    is_verified: bool,
 }
 
 impl FolderUsage {
-    fn now(reserved_bytes: u64) -> Self {
-        Self { last_used_at: environment::now(), reserved_bytes }
+    fn new() -> Self {
+        Self { last_used_at: environment::now(), reserved_bytes: 0, is_verified: false }
+    }
+
+    fn reserve(&mut self, bytes: u64) {
+        self.last_used_at = environment::now();
+        self.reserved_bytes = bytes;
     }
 }
 
@@ -53,7 +61,7 @@ impl StagingFolders {
         for entry in dir.list()? {
             let shard = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
             if let Some(shard) = shard {
-                usage_by_shard.insert(ShardId(shard), FolderUsage::now(0));
+                usage_by_shard.insert(ShardId(shard), FolderUsage::new());
             }
         }
         Ok(Arc::new(Self { dir: dir.clone(), usage_by_shard: usage_by_shard.into() }))
@@ -76,8 +84,16 @@ impl StagingFolders {
     /// Records how many bytes a transfer still has to write. Returns the total over all transfers.
     fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
         let mut usage_by_shard = self.usage_by_shard.lock();
-        usage_by_shard.insert(shard, FolderUsage::now(bytes));
+        usage_by_shard.entry(shard).or_insert_with(FolderUsage::new).reserve(bytes);
         usage_by_shard.values().map(|usage| usage.reserved_bytes).sum()
+    }
+
+    /// Records whether the folder's complete files are known to be intact, and returns the previous value.
+    fn replace_verified(&self, shard: ShardId, is_verified: bool) -> bool {
+        let mut usage_by_shard = self.usage_by_shard.lock();
+        usage_by_shard
+            .get_mut(&shard)
+            .is_some_and(|usage| std::mem::replace(&mut usage.is_verified, is_verified))
     }
 }
 
@@ -88,8 +104,6 @@ pub(crate) struct Download {
     shard: ShardId,
     pub(crate) manifest: Manifest,
     missing_bytes: u64,
-    /// Whether the files from earlier attempts have been verified.
-    has_verified_files: bool,
     /// The file that is being written.
     open: Option<ChecksummedFile>,
 }
@@ -101,7 +115,7 @@ impl Download {
         shard: ShardId,
         manifest: Manifest,
     ) -> Self {
-        Self { folders, limiter, shard, manifest, missing_bytes: 0, has_verified_files: false, open: None }
+        Self { folders, limiter, shard, manifest, missing_bytes: 0, open: None }
     }
 
     pub(crate) fn dir(&self) -> DataPath {
@@ -134,8 +148,7 @@ impl Download {
             }
         }
 
-        if !self.has_verified_files {
-            self.has_verified_files = true;
+        if !self.folders.replace_verified(self.shard, false) {
             self.remove_corrupt_files()?;
         }
 
@@ -148,6 +161,9 @@ impl Download {
             let offset = self.partial_path_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
             missing_parts.push((FilePosition { file, offset }, content.len));
         }
+
+        // If nothing is missing, the files are about to be opened. Should that fail, the next attempt verifies them.
+        self.folders.replace_verified(self.shard, !missing_parts.is_empty());
 
         // The unflushed rows count twice, because they are written again as an SSTable.
         self.missing_bytes = missing_parts.iter().map(|(place, len)| len - place.offset).sum::<u64>()
@@ -201,7 +217,7 @@ impl Download {
 
         self.missing_bytes -= bytes.len() as u64;
         if let Some(usage) = self.folders.usage_by_shard.lock().get_mut(&self.shard) {
-            *usage = FolderUsage::now(self.missing_bytes);
+            usage.reserve(self.missing_bytes);
         }
         if open.len < content.len {
             self.open = Some(open);
