@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod contention;
+mod cores;
 mod load;
 pub mod overview;
 mod tls;
@@ -357,6 +358,11 @@ impl ClusterSummary {
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
         out += &self.overview();
         out.extend(self.nodes.iter().filter_map(|node| Some(checkpoints::text(node.id, node.checkpoints?))));
+        for node in &self.nodes {
+            out.extend(
+                node.status.iter().filter_map(|status| cores::text(node.id, &cores::count_shards(status))),
+            );
+        }
         out += &self.load().text();
         out.extend(contention::text(self.nodes.iter().flat_map(|node| &node.contended)));
         let spare = self.nodes.iter().filter(|node| !self.lacks_replicas(node));
@@ -438,7 +444,8 @@ impl ClusterSummary {
                 "driver": node.driver.map(|driver| driver.to_string()),
                 "release": node.release.map(|release| release.to_string()),
                 "start": status.boot_epoch, "uptime_ms": status.uptime_ms,
-                "cores": status.cores.iter().map(|core| json!({ "runs": core.runs,
+                "cores": status.cores.iter().zip(cores::count_shards(status)).map(|(core, shards)| json!({
+                    "runs": core.runs, "replicas": shards.replicas, "leads": shards.leads,
                     "log_disk_bytes": core.log_disk_bytes, "log_queued_bytes": core.log_queued_bytes,
                     "requests_pending": core.requests_pending, "requests": core.requests,
                     "busy": core.busy, "elections": core.elections,

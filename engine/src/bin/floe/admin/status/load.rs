@@ -1,5 +1,6 @@
 //! The section of `floe status` about load: busy cores, hot shards, slow nodes and slow links.
 
+use super::cores::overload_warning;
 use floe::{KeyRange, NodeMetrics};
 use floe_core::key_text::escape;
 use floe_core::placement::slowness::{NodeLatencies, SLOW_NS, Slowness, slow_nodes};
@@ -66,6 +67,8 @@ impl Load<'_> {
             let [own, others] = [own_ns, median_ns].map(ms);
             warnings.push(format!("node {node} is slow: its {what} take {own}, and the others' {others}"));
         }
+        warnings
+            .extend(self.nodes.iter().filter_map(|(&node, metrics)| overload_warning(node, &metrics.cores)));
         let allowed = self.nodes.values().map(|metrics| metrics.round_trip_ns_max).min().unwrap_or(u64::MAX);
         if let Some(longest) = links.into_values().max().filter(|ns| *ns > allowed) {
             let fitting_ms = longest / 100_000;
