@@ -82,6 +82,9 @@ pub struct Config {
     pub cores: u16,
     /// The number of shards into which the key space is evenly divided when the cluster is bootstrapped. It must be
     /// the same on all nodes and on every start. The default is 1.
+    ///
+    /// The shards' ids are 1 to `shards`, unless the nodes have at least 8 cores and there are at least four shards per
+    /// core. Some ids are then higher, so that the cores are evenly loaded.
     pub shards: u32,
     /// The initial number of replicas per shard, capped at the number of nodes. It must be the same on all nodes
     /// and on every start. The default is 3.

@@ -10,7 +10,7 @@ mod codec;
 mod shard_map;
 
 pub use codec::BadDescriptor;
-pub use shard_map::{ShardMap, pre_split};
+pub use shard_map::{ShardMap, is_pre_split_boundary, pre_split};
 
 use crate::ids::{Epoch, NodeId, Route, ShardId};
 use bytes::Bytes;

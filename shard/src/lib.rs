@@ -185,6 +185,8 @@ pub use command::{
 #[doc(hidden)]
 pub use compat::NODE_STOPPED;
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
+#[doc(hidden)]
+pub use descriptor::is_pre_split_boundary;
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 #[doc(hidden)]
 pub use ids::may_share_shards;

@@ -25,6 +25,7 @@
 //! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
 //! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
 //! | 5 | Each stream in which the node has settled has a frame. Releases before 0.6 clear this bit, because a core without shards or leases may write none. |
+//! | 6 | [`BootRecord::id_cores`] is not 0, and precedes the CRC as a u16. Releases before 0.6 reject the record because of its length. They must, because they would create other shards. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -40,6 +41,7 @@ const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
 const FLAG_HAS_FRAMES: u32 = 1 << 5;
+const FLAG_HAS_ID_CORES: u32 = 1 << 6;
 
 /// Why a file is not a valid boot record. The message is meant to follow the file's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -100,7 +102,8 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// Computes the descriptors of the initial shards.
+    /// Computes the descriptors of the initial shards, with sequential ids. A cluster with many cores replaces some
+    /// of them (`initial_ids.rs`).
     pub fn descriptors(&self) -> Vec<Descriptor> {
         let mut shards = pre_split(&self.members, self.shards, self.replication as usize);
         for (at, key) in (1..shards.len()).zip(&self.boundaries) {
@@ -171,6 +174,9 @@ pub struct BootRecord {
     pub founding: Founding,
     /// How far the node has come in bootstrapping the cluster.
     pub stage: BootstrapStage,
+    /// The core count for which the initial shards' ids are chosen, or 0 if they are sequential. It is a proposal
+    /// until the stage is final. A node that is not a founder has 0, and learns the ids from its peers.
+    pub id_cores: u16,
     /// The directory id, chosen at random at the first start. Every WAL segment carries it.
     pub store_uuid: u128,
     /// Incremented at every start. It is higher than the boot epoch of any stream, and is durable before the node
@@ -226,7 +232,8 @@ impl BootRecord {
         let flags = if self.settled { FLAG_SETTLED } else { 0 }
             | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
             | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 }
-            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 };
+            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 }
+            | if self.id_cores > 0 { FLAG_HAS_ID_CORES } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
@@ -247,6 +254,9 @@ impl BootRecord {
             out.put_u64_le(member.0);
         }
         out.extend(self.founding.boundary_bytes());
+        if self.id_cores > 0 {
+            out.put_u16_le(self.id_cores);
+        }
 
         out.put_u32_le(crc(&out));
         out.freeze()
@@ -283,6 +293,13 @@ impl BootRecord {
         let members = rest.get_u32_le() as usize;
         let shards = rest.get_u32_le();
         let replication = rest.get_u32_le();
+        let mut id_cores = 0;
+        if flags & FLAG_HAS_ID_CORES != 0
+            && let Some((before, last)) = rest.split_last_chunk()
+        {
+            id_cores = u16::from_le_bytes(*last);
+            rest = before;
+        }
         // Check the counts against the remaining length before allocating. Version 2 ends after the members, and
         // version 3 must continue with boundaries.
         let boundary_bytes = rest.len().checked_sub((set_count + members) * 8);
@@ -312,6 +329,7 @@ impl BootRecord {
             node,
             founding,
             stage,
+            id_cores,
             store_uuid,
             boot_epoch,
             settled,
@@ -343,6 +361,7 @@ pub(crate) mod tests {
                 boundaries: Vec::new(),
             },
             stage: BootstrapStage::Joined,
+            id_cores: 0,
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,
@@ -362,6 +381,22 @@ pub(crate) mod tests {
                 let record = BootRecord { stage, settled, ..record() };
                 assert_eq!(BootRecord::decode(&record.encode()), Ok(record));
             }
+        }
+    }
+
+    #[test]
+    fn record_with_chosen_ids_is_invalid_for_a_release_that_ignores_their_flag() {
+        for boundaries in [Vec::new(), vec![b"m".to_vec()]] {
+            let founding = Founding { boundaries, ..record().founding };
+            let record = BootRecord { founding, id_cores: 32, ..record() };
+            let mut bytes = record.encode().to_vec();
+            assert_eq!(BootRecord::decode(&bytes), Ok(record));
+
+            bytes[12] &= !(FLAG_HAS_ID_CORES as u8);
+            bytes.truncate(bytes.len() - 4);
+            bytes.extend(crc(&bytes).to_le_bytes());
+            let error = BootRecord::decode(&bytes).unwrap_err();
+            assert!(matches!(error, BootRecordError::Length { .. } | BootRecordError::TruncatedBoundary));
         }
     }
 

@@ -34,6 +34,7 @@ pub mod error;
 pub mod expiry;
 pub mod features;
 pub mod health;
+pub mod initial_ids;
 pub mod key_text;
 pub mod merge;
 pub mod metrics;

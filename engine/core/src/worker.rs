@@ -49,6 +49,7 @@ pub use replicas::snapshots;
 pub use routing::requests;
 pub use startup::{boot, settle, start};
 
+use self::startup::bootstrap::publish_initial_ids;
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Reply};
@@ -93,8 +94,8 @@ pub struct WorkerConfig {
     pub wal: WalSettings,
     /// Which optimizations the core uses.
     pub shortcuts: Shortcuts,
-    /// The cluster's initial shards. At the first start, the core creates its replicas of them. After that the list
-    /// only says which shards exist.
+    /// The cluster's initial shards, with sequential ids. At the first start, the core creates its replicas of them.
+    /// After that the list only says which shards exist.
     pub bootstrap: Arc<Vec<Descriptor>>,
     /// Creates state machines.
     pub machines: MachineFactory,
@@ -298,6 +299,7 @@ impl Worker {
                     if let Some(cluster_state) = &self.config.cluster_state {
                         cluster_state.on_boot(&record);
                     }
+                    publish_initial_ids(&self.config, &record);
                     for core in 1..self.config.cores {
                         effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
                     }

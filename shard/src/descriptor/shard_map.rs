@@ -270,16 +270,7 @@ pub fn pre_split(nodes: &[NodeId], shards: u32, replication: usize) -> Vec<Descr
         "{replication} replicas on {} nodes: each needs a separate node",
         nodes.len()
     );
-    // A node recomputes its initial shards at every start, so the boundaries for a given count must never change.
-    let len = if shards <= 1 << 16 { 2 } else { 3 };
-    let bound = |shard: u32| match shard {
-        0 => Bytes::new(),
-        shard if shard == shards => Bytes::new(),
-        shard => {
-            let at = (u64::from(shard) << 32) / u64::from(shards);
-            Bytes::copy_from_slice(&(at as u32).to_be_bytes()[..len])
-        }
-    };
+    let bound = |shard: u32| even_boundary(shard, shards);
     let place = |shard: u32, replica: usize| ReplicaPlace {
         replica: ReplicaId::new(replica as u64 + 1).expect("counted from 1"),
         node: nodes[(shard as usize + replica) % nodes.len()],
@@ -294,6 +285,25 @@ pub fn pre_split(nodes: &[NodeId], shards: u32, replication: usize) -> Vec<Descr
         feature_level: 0,
     };
     (0..shards).map(descriptor).collect()
+}
+
+/// The key after the first `before` of `shards` equal ranges. It is empty at both ends of the key space.
+fn even_boundary(before: u32, shards: u32) -> Bytes {
+    if before == 0 || before >= shards {
+        return Bytes::new();
+    }
+    // A node recomputes its initial shards at every start, so the boundaries for a given count must never change.
+    let len = if shards <= 1 << 16 { 2 } else { 3 };
+    let at = (u64::from(before) << 32) / u64::from(shards);
+    Bytes::copy_from_slice(&(at as u32).to_be_bytes()[..len])
+}
+
+/// Whether [`pre_split`] puts a boundary at `key` when it creates this many shards.
+#[doc(hidden)]
+pub fn is_pre_split_boundary(shards: u32, key: &[u8]) -> bool {
+    // Boundaries are rounded down, so only the first one at or above the key can be equal to it.
+    let before = ((head(key) >> 32) * u64::from(shards)).div_ceil(1 << 32);
+    !key.is_empty() && even_boundary(before as u32, shards) == key
 }
 
 #[cfg(test)]
@@ -324,6 +334,17 @@ mod tests {
             let shards = pre_split(&nodes(), count, 1);
             assert_eq!(shards[1].range.start, second);
             assert!(shards.windows(2).all(|pair| pair[0].range.start < pair[1].range.start), "{count}");
+        }
+    }
+
+    #[test]
+    fn is_pre_split_boundary_is_true_only_for_the_start_keys() {
+        for count in [1, 3, 288, 65_536, 65_537] {
+            let shards = pre_split(&nodes(), count, 1);
+            assert!(shards[1..].iter().all(|shard| is_pre_split_boundary(count, &shard.range.start)));
+            let short_keys = (0..=u16::MAX).filter(|key| is_pre_split_boundary(count, &key.to_be_bytes()));
+            assert_eq!(short_keys.count() as u32, if count <= 65_536 { count - 1 } else { 0 });
+            assert!(!is_pre_split_boundary(count, b"") && !is_pre_split_boundary(count, b"\x80\0\0\0"));
         }
     }
 

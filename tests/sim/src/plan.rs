@@ -16,9 +16,10 @@ use crate::world::disk::DiskProfile;
 use crate::world::network::NetworkProfile;
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
+use floe_core::initial_ids::{InitialIds, combine_proposals, proposed_cores};
 use floe_core::tuning::{CoreTuning, Shortcuts};
 use floe_raft::Nanos;
-use floe_shard::{NodeId, SessionLimits, ShardConfig};
+use floe_shard::{Descriptor, NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 use std::collections::BTreeSet;
 
@@ -691,6 +692,14 @@ impl RunPlan {
             replication: self.replication as u32,
             boundaries: Vec::new(),
         }
+    }
+
+    /// Returns the shards that the founders create, provided that none changes its core count before they do.
+    pub(crate) fn initial_shards(&self) -> Vec<Descriptor> {
+        let founding = self.founding();
+        let proposals = self.cores.iter().map(|&cores| proposed_cores(self.shards, cores));
+        let ids = InitialIds::new(&founding, proposals.reduce(combine_proposals).unwrap_or(0));
+        founding.descriptors().into_iter().map(|shard| ids.replacement_of(&shard).unwrap_or(shard)).collect()
     }
 
     /// Whether a node is one of several founders. These are listed in `members`, so their addresses are fixed.

@@ -53,7 +53,7 @@ use floe_checker::random::Random;
 use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::placement::Registry;
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, Descriptor, NodeId, pre_split};
+use floe_shard::{CoreAddr, Descriptor, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -72,6 +72,8 @@ pub struct World {
     pub shards: Arc<Vec<Descriptor>>,
     /// The shards that the cluster was bootstrapped with.
     pub(crate) initial_shards: Arc<Vec<Descriptor>>,
+    /// The same with sequential ids, which is all that a node knows of them when it starts.
+    pub(crate) sequential_shards: Arc<Vec<Descriptor>>,
     /// The newest registry that some node has had.
     pub(crate) registry: Option<Arc<Registry>>,
     pub(crate) faults_enabled: bool,
@@ -114,7 +116,7 @@ impl World {
     pub(crate) fn new(plan: RunPlan) -> Self {
         let mut random = Random::new(plan.seed ^ 0xF10E);
         let ids: Vec<NodeId> = (1..=plan.cores.len() as u64).map(NodeId).collect();
-        let shards = Arc::new(pre_split(&ids, plan.shards, plan.replication));
+        let shards = Arc::new(plan.initial_shards());
         let nodes = ids.iter().zip(&plan.cores).map(|(&id, &cores)| {
             Node::new(id, cores, Disk::new(random.fork(), plan.disk.clone()), random.fork())
         });
@@ -129,6 +131,7 @@ impl World {
             addresses: Addresses::default(),
             stores: StoreContext::new(&plan),
             initial_shards: shards.clone(),
+            sequential_shards: Arc::new(plan.founding().descriptors()),
             shards,
             registry: None,
             faults_enabled: false,

@@ -13,6 +13,7 @@ use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
 use super::status::ClusterStatus;
 use super::version::{self, ClusterFeature, ClusterVersion, Releases, VersionError};
 use crate::boot_record::{BootRecord, BootstrapStage, Founding};
+use crate::initial_ids::InitialIds;
 use bytes::Bytes;
 use floe_raft::{Nanos, ReplicaId, if_planted};
 use floe_shard::{Descriptor, NodeId, ShardId};
@@ -90,6 +91,8 @@ pub struct LockedState {
     knew_versions: bool,
     /// The node's shards may have been created by a release without splits.
     may_be_from_older_release: bool,
+    /// The highest id of an initial shard, if those ids are not sequential.
+    highest_chosen_id: Option<ShardId>,
     /// Shards that should have a voter on this node, but whose replica does not exist.
     pub missed: BTreeMap<ShardId, Missed>,
     /// Node infos that were received directly from the nodes they describe. Each applies until the registry knows
@@ -156,6 +159,11 @@ impl ClusterState {
         let node_info = &mut self.locked().node_info;
         node_info.store = record.store_uuid;
         node_info.boot_epoch = record.boot_epoch;
+    }
+
+    /// Records the ids that the founders have chosen, which the first registry must know of.
+    pub(crate) fn on_initial_ids(&self, ids: &InitialIds) {
+        self.locked().highest_chosen_id = ids.highest();
     }
 
     /// Records the release of a peer that has connected.
@@ -514,8 +522,11 @@ impl ClusterState {
         let mut with_splits = self.locked().releases.clone();
         with_splits.retain(|_, release| release.has(ClusterFeature::Splits));
 
+        let highest_chosen_id = self.locked().highest_chosen_id;
         let mut registry = Registry {
             is_new,
+            // A node that joins starts from the sequential ids, and must ask its peers which have been replaced.
+            has_merges: highest_chosen_id.is_some(),
             transactions: if is_from_older_release { Transactions::Off } else { Transactions::Wanted },
             origin: own.store,
             cluster,
@@ -525,7 +536,7 @@ impl ClusterState {
                 founding.replication,
             ),
             machine,
-            next_shard: u64::from(founding.shards) + 1,
+            next_shard: highest_chosen_id.map_or(founding.shards.into(), |id| id.0) + 1,
             nodes: founding.members.iter().map(record).collect(),
             boundaries: founding.boundaries,
             // Use what the handshakes have shown, because a founder may be lost before its first report.

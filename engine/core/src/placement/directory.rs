@@ -101,6 +101,8 @@ pub(super) struct NodeHoldings {
     pub shards: BTreeSet<u64>,
     pub bytes: u64,
     pub leads: u64,
+    /// The shards that it leads, by core. Cores without any may be missing. See [`Directory::count_leads_by_core`].
+    pub leads_by_core: BTreeMap<u16, u64>,
 }
 
 impl NodeHoldings {
@@ -115,6 +117,8 @@ struct Totals {
     holdings: BTreeMap<u64, NodeHoldings>,
     /// The number of shards that each node leads, according to the latest reports.
     led: BTreeMap<u64, u64>,
+    /// The core count for which `leads_by_core` is maintained, if any.
+    cores: Option<u16>,
     /// The size of all shards but the meta shard.
     bytes: u64,
     measured: u64,
@@ -140,7 +144,12 @@ impl Totals {
             let holding = self.holdings.entry(node).or_default();
             update(&mut holding.shards);
             add(&mut holding.bytes, bytes);
-            add(&mut holding.leads, (listing.leader == Some(node) && !listing.is_meta()).into());
+            if listing.leader == Some(node) && !listing.is_meta() {
+                add(&mut holding.leads, 1);
+                if let Some(cores) = self.cores {
+                    add(holding.leads_by_core.entry(listing.descriptor.shard.core(cores)).or_default(), 1);
+                }
+            }
         }
         if let Some(leader) = listing.leader {
             add(self.led.entry(leader).or_default(), 1);
@@ -392,8 +401,20 @@ impl Directory {
     }
 
     pub fn holding(&self, node: u64) -> &NodeHoldings {
-        static EMPTY: NodeHoldings = NodeHoldings { shards: BTreeSet::new(), bytes: 0, leads: 0 };
+        static EMPTY: NodeHoldings =
+            NodeHoldings { shards: BTreeSet::new(), bytes: 0, leads: 0, leads_by_core: BTreeMap::new() };
         self.totals.holdings.get(&node).unwrap_or(&EMPTY)
+    }
+
+    /// Sets the core count for which each node's leaders are counted by core. A change takes O(shards) time.
+    pub fn count_leads_by_core(&mut self, cores: Option<u16>) {
+        if self.totals.cores == cores {
+            return;
+        }
+        self.totals = Totals { cores, ..Totals::default() };
+        for listing in self.shards.values() {
+            self.totals.update(listing, true);
+        }
     }
 
     /// The nodes that have replicas.

@@ -7,7 +7,9 @@
 //! 1. The node has the label that the shard's pin prefers.
 //! 2. The node is not slow (`slowness.rs`).
 //! 3. For a hot shard, the node would have far fewer requests per core.
-//! 4. The node leads fewer shards per core.
+//! 4. The node leads fewer shards on the shard's core. This applies if all nodes have the same number of cores, and at
+//!    least [`CORES_MIN`]. A shard then has the same core on every node.
+//! 5. The node leads fewer shards per core.
 //!
 //! Three rules prevent oscillation. A transfer for load never reverses the imbalance between the two nodes. A
 //! transfer counts as complete while it is still in progress, so that it is not corrected for twice. And a shard is
@@ -31,7 +33,9 @@ use super::directory::{Directory, Listing};
 use super::slowness::{NodeLatencies, slow_nodes};
 use super::sweep::SLICE;
 use super::{MemberState, Registry};
+use crate::initial_ids::CORES_MIN;
 use floe_os::environment::len_limit;
+use floe_shard::ShardId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +96,8 @@ struct NodeModel {
     not_overloaded_at: Intervals,
     /// The number of shards that it will lead once the transfers in progress are complete.
     leads: u64,
+    /// The same for each core, or empty if leaders are not balanced by core.
+    leads_by_core: Vec<u64>,
     /// The shard at which the next scan of its shards starts.
     next_shard: u64,
 }
@@ -110,6 +116,40 @@ impl NodeModel {
     /// Whether this node would still lead no more shards per core than `other` after taking one from it.
     fn leads_fewer_than(&self, other: &Self) -> bool {
         self.per_core(self.leads + 1) <= other.per_core(other.leads.saturating_sub(1))
+    }
+
+    /// The shard's index in `leads_by_core`.
+    fn core_of(&self, shard: u64) -> Option<usize> {
+        let cores = self.leads_by_core.len() as u16;
+        (cores > 0).then(|| ShardId(shard).core(cores).into())
+    }
+
+    /// The number of shards that the node leads on this shard's core.
+    fn leads_on_core_of(&self, shard: u64) -> Option<u64> {
+        self.core_of(shard).map(|core| self.leads_by_core[core])
+    }
+
+    /// Counts a transfer of the shard to this node, or away from it.
+    fn add_leads(&mut self, shard: u64, change: i64) {
+        self.leads = self.leads.saturating_add_signed(change);
+        if let Some(core) = self.core_of(shard) {
+            self.leads_by_core[core] = self.leads_by_core[core].saturating_add_signed(change);
+        }
+    }
+
+    /// Whether the leaders would be spread more evenly if this node took the shard from `other`. The nodes' totals
+    /// decide only if that would merely swap the counts of the shard's two cores.
+    fn should_take(&self, shard: u64, other: &Self) -> bool {
+        match self.leads_on_core_of(shard).zip(other.leads_on_core_of(shard)) {
+            Some((own, others)) if own + 1 != others => own < others,
+            _ => self.leads_fewer_than(other),
+        }
+    }
+
+    /// Whether `should_take` can be true for any shard.
+    fn may_take_from(&self, other: &Self) -> bool {
+        let mut cores = self.leads_by_core.iter().zip(&other.leads_by_core);
+        self.leads_fewer_than(other) || cores.any(|(own, others)| own + 1 < *others)
     }
 }
 
@@ -146,13 +186,13 @@ impl Leaders {
     }
 
     /// Processes a node's load report, and returns the transfers that the node should make as pairs of shard and
-    /// target. Takes O(nodes) time if the cluster is balanced, and O([`SLICE`]) otherwise.
+    /// target. Takes O(nodes × cores) time if the cluster is balanced, and O([`SLICE`]) otherwise.
     pub fn advise(
         &mut self,
         now: Intervals,
         load: &Load,
         registry: &Registry,
-        directory: &Directory,
+        directory: &mut Directory,
     ) -> Vec<(u64, u64)> {
         let Some(record) = registry.node(load.node) else { return Vec::new() };
         self.on_load_report(now, load, record.state == MemberState::Active);
@@ -254,11 +294,23 @@ impl Leaders {
         }
     }
 
+    /// The nodes' core count, if leaders are balanced by core. With different counts, the rules for cores and for
+    /// nodes could pass leaderships around in a circle.
+    fn common_cores(&self) -> Option<u16> {
+        let mut counts = self.nodes.values().map(|node| node.load.cores);
+        counts.next().filter(|&first| first >= CORES_MIN && counts.all(|cores| cores == first))
+    }
+
     /// Removes the transfers that have completed or failed, and recounts the shards that each node leads.
-    fn review_transfers(&mut self, now: Intervals, directory: &Directory) {
+    fn review_transfers(&mut self, now: Intervals, directory: &mut Directory) {
         self.cooldown_until.retain(|_, until| now < *until);
+        let cores = self.common_cores();
+        directory.count_leads_by_core(cores);
         for (&number, node) in &mut self.nodes {
-            node.leads = directory.holding(number).leads;
+            let holding = directory.holding(number);
+            node.leads = holding.leads;
+            let leads_on = |core| holding.leads_by_core.get(&core).copied().unwrap_or(0);
+            node.leads_by_core = (0..cores.unwrap_or(0)).map(leads_on).collect();
         }
 
         let mut has_succeeded = BTreeMap::new();
@@ -271,12 +323,12 @@ impl Leaders {
 
             // The directory does not show this transfer yet, so count it as if it were complete.
             if let Some(target) = self.nodes.get_mut(&to) {
-                target.leads += 1;
+                target.add_leads(shard, 1);
             }
             if leader == Some(from)
                 && let Some(source) = self.nodes.get_mut(&from)
             {
-                source.leads = source.leads.saturating_sub(1);
+                source.add_leads(shard, -1);
             }
             true
         });
@@ -306,7 +358,7 @@ impl Leaders {
             || self
                 .nodes
                 .values()
-                .any(|other| other.is_eligible(now) && !other.is_slow && other.leads_fewer_than(node));
+                .any(|other| other.is_eligible(now) && !other.is_slow && other.may_take_from(node));
 
         // Continue where the previous slice ended, and wrap around.
         let slice_len = if has_reason { SLICE } else { 0 };
@@ -339,9 +391,9 @@ impl Leaders {
         let heat = |to: &NodeModel| rate.map(|rate| to.per_core(to.rate + rate));
 
         let others = shard.voters().filter(|&node| node != leader).filter_map(|node| self.nodes.get(&node));
-        let to = others
-            .filter(|to| to.is_eligible(now))
-            .min_by_key(|to| (rank(to), heat(to), to.per_core(to.leads + 1)))?;
+        let to = others.filter(|to| to.is_eligible(now)).min_by_key(|to| {
+            (rank(to), heat(to), to.leads_on_core_of(shard.shard()), to.per_core(to.leads + 1))
+        })?;
 
         let target = to.load.node;
         // A difference in rank decides by itself, whatever the load.
@@ -354,7 +406,7 @@ impl Leaders {
         if target_rate.is_some_and(|rate| rate >= source_rate) {
             return None;
         }
-        if to.leads_fewer_than(from) {
+        if to.should_take(shard.shard(), from) {
             return Some((target, TransferReason::Count));
         }
         // A transfer for heat alone must leave the target at least 25 % below the source's current load.
@@ -368,9 +420,9 @@ impl Leaders {
         let earlier = self.transfers_in_progress.insert(shard, Transfer { from, to, since: now });
         debug_assert!(earlier.is_none(), "shard {shard} is already being transferred");
         self.cooldown_until.insert(shard, now + COOLDOWN);
-        self.model_of(to).leads += 1;
+        self.model_of(to).add_leads(shard, 1);
         let from = self.model_of(from);
-        from.leads = from.leads.saturating_sub(1);
+        from.add_leads(shard, -1);
         // A hot shard takes its request rate with it.
         if let Some(rate) = from.hot.remove(&shard) {
             from.rate = from.rate.saturating_sub(rate);

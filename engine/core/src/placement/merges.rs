@@ -191,7 +191,7 @@ impl Merges {
             return;
         }
 
-        // The initial shards have the lowest ids. Skipping them as right shards preserves the initial boundaries.
+        // The lowest ids belong to initial shards, whose boundaries stay.
         let (_, initial_shards, _) = draft.founding;
         let first = self.next_shard.max(u64::from(initial_shards) + 1);
         let slice = Vec::from_iter(directory.ids_from(first).take(SLICE));
@@ -208,6 +208,7 @@ impl Merges {
                 || right.bytes > MERGE_BYTES_MAX as u64 / 2
                 || directory.kept.has(key)
                 || is_pinned(key, draft)
+                || draft.is_initial_boundary(key)
             {
                 continue;
             }

@@ -117,9 +117,12 @@ impl PlacementDriver {
         draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
             MetaRequest::Report(report) => self.on_report(now, report, draft)?,
-            MetaRequest::Load(load) => {
-                MetaReply::Leaders(self.leaders.advise(now / self.interval_ns, load, draft, &self.directory))
-            }
+            MetaRequest::Load(load) => MetaReply::Leaders(self.leaders.advise(
+                now / self.interval_ns,
+                load,
+                draft,
+                &mut self.directory,
+            )),
             MetaRequest::Change(Change::Cancel(_)) => {
                 return Err(PlacementError::UnversionedCancel);
             }

@@ -23,7 +23,7 @@ use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::archive::{decode_with_magic, encode_with_magic};
-use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
+use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split, is_pre_split_boundary};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -256,8 +256,8 @@ pub struct Registry {
     /// This and the next four fields occupy what was padding in `floemet2`, so older nodes ignore them and write
     /// zeros.
     pub transactions: Transactions,
-    /// Whether shards may have been merged or recovered. If so, a shard's range may be wider than a cached map
-    /// says, or may belong to another shard.
+    /// Whether shards may have been merged or recovered, or initial shards have other ids than the sequential ones.
+    /// If so, a shard's range may be wider than a cached map says, or may belong to another shard.
     pub has_merges: bool,
     /// The cluster version, if it is 0.4 or later. Read it through [`Self::cluster_version`].
     pub(super) finished: ClusterVersion,
@@ -414,6 +414,15 @@ impl Registry {
         let is_leaving =
             |record: &NodeRecord| matches!(record.state, MemberState::Evicting | MemberState::Draining);
         !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
+    }
+
+    /// Whether an initial shard other than the first began at this key.
+    pub(super) fn is_initial_boundary(&self, key: &[u8]) -> bool {
+        if self.boundaries.is_empty() {
+            let (_, shards, _) = self.founding;
+            return is_pre_split_boundary(shards, key);
+        }
+        self.boundaries.binary_search_by(|boundary| boundary[..].cmp(key)).is_ok()
     }
 
     /// The cluster's bootstrap settings, or `None` if they are invalid.

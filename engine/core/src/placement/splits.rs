@@ -98,10 +98,8 @@ impl Registry {
     /// Returns the keys at which shards may merge automatically: those that are neither kept nor initial
     /// boundaries.
     pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaReply {
-        let is_initial_boundary = |key: &[u8]| {
-            directory.is_boundary(key)
-                && directory.owner_of(key).is_some_and(|owner| owner.shard() <= u64::from(self.founding.1))
-        };
+        let is_initial_boundary =
+            |key: &[u8]| directory.is_boundary(key) && (key.is_empty() || self.is_initial_boundary(key));
         MetaReply::Automatic(
             keys.iter()
                 .filter(|key| !directory.kept.has(key) && !is_initial_boundary(key))

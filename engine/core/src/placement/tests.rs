@@ -2,6 +2,7 @@
 //! move immediately.
 
 mod cancels;
+mod cores;
 mod merges;
 mod scale;
 mod versions;

@@ -25,7 +25,7 @@ impl Cluster {
             &mut self.world.nodes[node],
             now,
             &self.world.plan,
-            &self.world.initial_shards,
+            &self.world.sequential_shards,
             &self.world.stores,
             has_faults,
         ) {

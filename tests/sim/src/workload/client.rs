@@ -39,7 +39,7 @@ mod writes;
 /// A client's number.
 pub type ClientId = u32;
 
-/// The range epoch of the initial shards.
+/// The range epoch of the initial shards with sequential ids, which are all of them in runs with splits.
 const RANGE_EPOCH: u64 = 1;
 
 /// How long after its deadline a request is certain to have been dropped. This covers clock drift and queueing.

@@ -55,6 +55,25 @@ fn set_distance(cluster: &mut Cluster, last: u64, round_trip_ns: Nanos) {
 }
 
 #[test]
+fn every_core_leads_its_share_in_a_new_cluster_and_after_a_restart() -> Outcome {
+    let cluster = &mut started(with_long_timeouts(plan(3, 8, 48)))?;
+    let leaders_by_core = |cluster: &Cluster| {
+        let mut counts = [[0; 8]; 3];
+        for shard in cluster.world.shards.iter().map(|descriptor| descriptor.shard) {
+            counts[cluster.world.leader(shard).unwrap()][usize::from(shard.core(8))] += 1;
+        }
+        counts
+    };
+    cluster.start_clients();
+    cluster.run_for(2 * SEC)?;
+    assert_eq!(leaders_by_core(cluster), [[2; 8]; 3]);
+    cluster.crash_node(2, Crash::Power, 3 * SEC);
+    cluster.run_for(15 * SEC)?;
+    assert_eq!(leaders_by_core(cluster), [[2; 8]; 3]);
+    heal_and_check(cluster).map(drop)
+}
+
+#[test]
 fn restarted_64_core_node_regains_its_leaders_and_balancing_stops() -> Outcome {
     let cluster = &mut started(with_long_timeouts(plan(3, 64, 48)))?;
     cluster.world.restart_cleanly(2, 100 * MS);

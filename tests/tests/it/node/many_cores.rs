@@ -2,7 +2,8 @@
 
 use crate::fixture::*;
 use floe::remote::Connector;
-use floe::{EngineBuilder, RangePin};
+use floe::testing::Cluster;
+use floe::{Engine, EngineBuilder, RangePin};
 
 fn with_cores(node: EngineBuilder, cores: u16) -> EngineBuilder {
     node.set("cores", cores)
@@ -21,6 +22,69 @@ fn split_places_new_shards_on_emptiest_cores() {
         counts[usize::from(shard.core(16))] += 1;
     }
     assert!(counts.iter().all(|count| (2..=4).contains(count)), "{counts:?}");
+}
+
+/// The number of replicas on each core of a node, according to `floe status`.
+fn replicas_by_core(address: &str, node: usize) -> Vec<u64> {
+    let status: serde_json::Value =
+        serde_json::from_slice(&run_line(address, "status --json").stdout).unwrap();
+    let cores = status["nodes"][node - 1]["cores"].as_array().into_iter().flatten();
+    cores.map(|core| core["replicas"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn new_cluster_fills_its_cores_evenly_and_every_later_node_learns_its_shards() {
+    let mut cluster = start_cluster(3, |node| with_cores(node, 8).set("shards", 32));
+    let shards = cluster.client(1).shards();
+    verify_and_overwrite(&cluster.client(1).with_timeout(GUARD), 0);
+    for node in 1..=3 {
+        assert_eq!(replicas_by_core(cluster.address(1), node), [4; 8]);
+    }
+
+    cluster.restart_with(2, |node| node.set("cores", 3)).unwrap();
+    assert_eq!(cluster.client(2).shards(), shards);
+    let dir = temp_dir();
+    let joined = join(dir.path(), "joined", cluster.engine(1));
+    verify_and_overwrite(&joined.client(), 1);
+    eventually(|| holds(joined.client().shards(), |known| *known == shards));
+
+    cluster.split("split").unwrap();
+    let highest = shards.iter().map(|(shard, _)| *shard).max().unwrap();
+    assert!(highest.0 > 32 && cluster.client(1).shard_of("split") > highest);
+}
+
+#[test]
+fn write_before_the_bootstrap_reaches_the_shard_with_the_chosen_id() {
+    let dir = temp_dir();
+    let members =
+        Vec::from_iter((1..=2).map(|node| floe::Member { node: floe::NodeId(node), address: address() }));
+    let open = |node: u64| {
+        let config =
+            floe::Config::member(dir.path().join(node.to_string()), floe::NodeId(node), members.clone());
+        with_cores(small(config).into(), 8).set("shards", 32).open().unwrap()
+    };
+    let first: Engine = open(1);
+    let puts = Vec::from_iter((0..=255).step_by(8).map(|key| first.client().put([key, 1], "early")));
+    let _second = open(2);
+    for put in puts {
+        put.wait().unwrap();
+    }
+    assert!(first.client().shards().iter().any(|(shard, _)| shard.0 > 32));
+}
+
+#[test]
+fn founder_with_few_cores_keeps_the_ids_sequential_and_status_shows_the_fullest_core() {
+    let cluster = Cluster::start_in(env!("CARGO_TARGET_TMPDIR"), 2, |node, builder| {
+        with_cores(builder, if node == 1 { 8 } else { 2 }).set("shards", 32)
+    })
+    .unwrap();
+    assert!(cluster.client(1).shards().iter().map(|(shard, _)| shard.0).eq(1..=32));
+    eventually(|| {
+        let text = String::from_utf8(run_line(cluster.address(1), "status").stdout).unwrap();
+        holds(text, |text| {
+            text.contains("fullest core of node 1: ") && text.contains("the mean is 4.0 replicas")
+        })
+    });
 }
 
 #[test]

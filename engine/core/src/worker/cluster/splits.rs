@@ -133,7 +133,6 @@ impl RangePoller {
         {
             return;
         }
-        self.poll_at = cx.now + POLL_INTERVALS_MAX * cluster_state.setup.interval_ns;
         let peers = Vec::from_iter(
             cx.connections.nodes().filter(|node| !cluster_state.locked().runs_first_release(*node)),
         );
@@ -141,6 +140,7 @@ impl RangePoller {
             let Some(core) = cx.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;
             };
+            self.poll_at = cx.now + POLL_INTERVALS_MAX * cluster_state.setup.interval_ns;
             let after = self.received.get(&node).copied().unwrap_or(0);
             cx.outbox.poll(CoreAddr { node, core }, ControlRequest::Ranges(after));
         }

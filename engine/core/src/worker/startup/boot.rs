@@ -12,6 +12,7 @@
 use crate::boot_record::{
     BootRecord, BootRecordError, BootstrapStage, Founding, StreamSet, cluster_text, stream_name,
 };
+use crate::initial_ids::proposed_cores;
 use crate::seam::Failure;
 use floe_raft::if_planted;
 use floe_shard::NodeId;
@@ -228,11 +229,14 @@ impl Boot {
         } else {
             BootstrapStage::New
         };
+        let id_cores =
+            if stage == BootstrapStage::Bootstrapped { proposed_cores(founding.shards, cores) } else { 0 };
         self.record = Some(BootRecord {
             cluster,
             node,
             founding,
             stage,
+            id_cores,
             store_uuid,
             boot_epoch: 1,
             settled: false,

@@ -24,10 +24,27 @@
 //!
 //! Nodes bootstrap or join a cluster only if they agree on `members`, `shards`, `replication` and `boundaries`, so
 //! every response also carries a checksum of these settings.
+//!
+//! # Agreeing on the shard ids
+//!
+//! The shards' ids also depend on a core count (`initial_ids.rs`), in which the founders may differ. Each response
+//! therefore carries a *proposal*. A `new` node proposes its own core count, or 0 for sequential ids, which is also
+//! what a release before 0.6 appears to propose. Proposals are combined by taking the highest, except that 0 beats all
+//! others.
+//!
+//! - A `ready` node's proposal is durable. It changes only by being combined with others, so it never returns to an
+//!   earlier value.
+//! - The first node to become `founded` has seen all others `ready` with its own proposal. Two nodes cannot do that
+//!   with different values, because they would have had to pass through the two values in opposite orders.
+//! - A node that sees a decided one adopts its value. It has created no shards yet, so it is free to do that.
+//!
+//! The proposal is in the upper half of the checksum. An earlier release thus takes any proposal but 0 for different
+//! settings, and neither bootstraps with such a node nor joins it.
 
 use super::boot::Boot;
 use super::settle::Settling;
 use crate::boot_record::{BootRecord, BootstrapStage, Founding};
+use crate::initial_ids::{InitialIds, combine_proposals, proposed_cores};
 use crate::protocol::codec::checksum;
 use crate::protocol::control::{ControlReply, ControlRequest, Notice};
 use crate::seam::{CoreMessage, Failure};
@@ -43,13 +60,20 @@ use std::sync::Arc;
 /// another.
 const NOTIFY_AFTER_NS: Nanos = 4_000_000_000;
 
+/// A node's stage, and the core count that it proposes or has decided on for the shard ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Progress {
+    stage: BootstrapStage,
+    id_cores: u16,
+}
+
 /// A core's state in the bootstrap protocol. Only core 0 talks to other nodes.
 pub(crate) struct Bootstrap {
     /// The durable boot record.
     record: Arc<BootRecord>,
     /// The latest stage reported by each connected node. `None` means that its bootstrap settings differ from this
     /// node's.
-    reported_stages: BTreeMap<NodeId, Option<BootstrapStage>>,
+    reported_stages: BTreeMap<NodeId, Option<Progress>>,
     /// The write of the next stage, while it is in progress.
     saving: Option<Boot>,
     began_at: Nanos,
@@ -89,49 +113,74 @@ impl Bootstrap {
 
     /// Records the stage that another node has reported.
     pub(crate) fn record_stage(&mut self, from: NodeId, stage: BootstrapStage, peer_digest: Option<u64>) {
-        let agrees = peer_digest.is_none_or(|theirs| theirs == digest(&self.record.founding));
-        self.reported_stages.insert(from, agrees.then_some(stage));
+        let id_cores = peer_digest.map_or(0, |theirs| (theirs >> 32) as u16);
+        let agrees = peer_digest.is_none_or(|theirs| theirs == digest(&self.record.founding, id_cores));
+        self.reported_stages.insert(from, agrees.then_some(Progress { stage, id_cores }));
+    }
+
+    fn progress(&self) -> Progress {
+        let BootRecord { stage, id_cores, ref founding, .. } = *self.record;
+        if stage == BootstrapStage::New {
+            return Progress {
+                stage,
+                id_cores: proposed_cores(founding.shards, self.record.current().cores),
+            };
+        }
+        Progress { stage, id_cores }
     }
 
     /// This node's response to a poll.
     pub(crate) fn reply(&self) -> ControlReply {
-        ControlReply::Bootstrap(self.record.stage, Some(digest(&self.record.founding)))
+        let Progress { stage, id_cores } = self.progress();
+        ControlReply::Bootstrap(stage, Some(digest(&self.record.founding, id_cores)))
     }
 
     /// The stage that follows from what the others have reported, if any.
-    fn next_stage(&self) -> Option<BootstrapStage> {
-        let any_has_decided = self.reported_stages.values().flatten().any(|stage| !stage.is_undecided());
-        let stage_of = |node: &NodeId| self.reported_stages.get(node).copied().flatten();
-        let all_are = |wanted: fn(BootstrapStage) -> bool| {
-            self.others().all(|node| stage_of(&node).is_some_and(wanted))
-        };
-        match self.record.stage {
-            BootstrapStage::New if any_has_decided => Some(BootstrapStage::Joined),
-            BootstrapStage::New if all_are(BootstrapStage::is_undecided) => Some(BootstrapStage::Ready),
-            BootstrapStage::Ready if any_has_decided || all_are(|stage| stage == BootstrapStage::Ready) => {
-                Some(BootstrapStage::Bootstrapped)
-            }
-            _ => None,
+    fn next_stage(&self) -> Option<Progress> {
+        let own = self.progress();
+        let reported = || self.reported_stages.values().flatten();
+        if let Some(decided) = reported().find(|other| !other.stage.is_undecided()) {
+            let stage = match own.stage {
+                BootstrapStage::New => BootstrapStage::Joined,
+                BootstrapStage::Ready => BootstrapStage::Bootstrapped,
+                BootstrapStage::Bootstrapped | BootstrapStage::Joined => return None,
+            };
+            return Some(Progress { stage, id_cores: decided.id_cores });
         }
+        if self.is_decided()
+            || self.others().any(|node| !matches!(self.reported_stages.get(&node), Some(Some(_))))
+        {
+            return None;
+        }
+
+        let id_cores = reported().map(|other| other.id_cores).fold(own.id_cores, combine_proposals);
+        let ready = Progress { stage: BootstrapStage::Ready, id_cores };
+        if own != ready {
+            return Some(ready);
+        }
+        reported()
+            .all(|other| *other == ready)
+            .then_some(Progress { stage: BootstrapStage::Bootstrapped, id_cores })
     }
 
     /// Starts to save the next stage, if it is known.
     fn maybe_save(&mut self, calls: &mut DiskCalls) {
         if self.saving.is_none()
-            && let Some(stage) = self.next_stage()
+            && let Some(Progress { stage, id_cores }) = self.next_stage()
         {
             debug_assert!(
                 !self.is_decided(),
                 "the final stage {:?} would become {stage:?}",
                 self.record.stage
             );
-            self.saving = Some(Boot::rewrite(BootRecord { stage, ..(*self.record).clone() }, calls));
+            self.saving =
+                Some(Boot::rewrite(BootRecord { stage, id_cores, ..(*self.record).clone() }, calls));
         }
     }
 
     /// What the other founders have yet to do before this node can reach its next stage, if anything.
     fn wait_reason(&self) -> Option<String> {
-        let nodes_where = |is_wanted: &dyn Fn(Option<&Option<BootstrapStage>>) -> bool| {
+        let nodes_where = |is_wanted: &dyn Fn(Option<&Option<Progress>>) -> bool| {
             let nodes = self.others().filter(|node| is_wanted(self.reported_stages.get(node)));
             nodes.map(|node| node.0.to_string()).collect::<Vec<_>>().join(", ")
         };
@@ -145,7 +194,9 @@ impl Bootstrap {
         if !silent.is_empty() {
             return Some(format!("it is waiting for node {silent}"));
         }
-        let new = nodes_where(&|reported| reported == Some(&Some(BootstrapStage::New)));
+        let new = nodes_where(&|reported| {
+            matches!(reported, Some(Some(Progress { stage: BootstrapStage::New, .. })))
+        });
         if !new.is_empty() {
             return Some(format!("node {new} has yet to hear from all others"));
         }
@@ -180,13 +231,12 @@ impl Bootstrap {
     }
 }
 
-/// A checksum of the bootstrap settings.
-fn digest(founding: &Founding) -> u64 {
+/// A checksum of the bootstrap settings, with the core count for the shard ids above it.
+fn digest(founding: &Founding, id_cores: u16) -> u64 {
     let Founding { members, shards, replication, .. } = founding;
     let numbers = members.iter().map(|node| node.0).chain([u64::from(*shards), u64::from(*replication)]);
-    u64::from(checksum(
-        &numbers.flat_map(u64::to_le_bytes).chain(founding.boundary_bytes()).collect::<Vec<_>>(),
-    ))
+    let bytes = Vec::from_iter(numbers.flat_map(u64::to_le_bytes).chain(founding.boundary_bytes()));
+    u64::from(id_cores) << 32 | u64::from(checksum(&bytes))
 }
 
 impl Bootstrap {
@@ -236,6 +286,7 @@ impl Bootstrap {
             return;
         }
         if cx.config.me.core == 0 {
+            publish_initial_ids(cx.config, record);
             *settling = Settling::new(record.clone());
             for core in 1..cx.config.cores {
                 cx.effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
@@ -258,6 +309,19 @@ impl Bootstrap {
     }
 }
 
+/// Tells the node's routing table and cluster state about the ids that the founders have chosen, if they have.
+pub(crate) fn publish_initial_ids(config: &WorkerConfig, record: &BootRecord) {
+    if record.stage.is_undecided() {
+        return;
+    }
+    let ids = InitialIds::new(&record.founding, record.id_cores);
+    let replacements = Vec::from_iter(config.bootstrap.iter().filter_map(|shard| ids.replacement_of(shard)));
+    config.cells.routing_table.learn(&replacements);
+    if let Some(cluster_state) = &config.cluster_state {
+        cluster_state.on_initial_ids(&ids);
+    }
+}
+
 /// Creates this core's replicas of the initial shards. It skips the shards for which `is_known` is true, because
 /// they have a replica here or used to have one.
 pub(crate) fn create_initial_replicas(
@@ -272,8 +336,11 @@ pub(crate) fn create_initial_replicas(
     }
     let me = config.me;
     let is_mine = |shard: ShardId| shard.core(config.cores) == me.core && !is_known(shard);
-    for descriptor in config.bootstrap.iter().filter(|descriptor| is_mine(descriptor.shard)) {
-        if descriptor.replica_on(me.node).is_some() {
+    let ids = InitialIds::new(&record.founding, record.id_cores);
+    for sequential in config.bootstrap.iter() {
+        let replacement = ids.replacement_of(sequential);
+        let descriptor = replacement.as_ref().unwrap_or(sequential);
+        if is_mine(descriptor.shard) && descriptor.replica_on(me.node).is_some() {
             multi.bootstrap(now, descriptor.clone(), (config.machines)(descriptor.shard));
             config.metrics.change_leaders().insert(descriptor.shard, None);
         }
@@ -297,6 +364,7 @@ mod tests {
                 boundaries: Vec::new(),
             },
             stage,
+            id_cores: 0,
             store_uuid: 9,
             boot_epoch: 1,
             settled: false,
@@ -317,7 +385,7 @@ mod tests {
             replication: 3,
             boundaries: Vec::new(),
         };
-        (stage, Some(digest(&founding)))
+        (stage, Some(digest(&founding, 0)))
     }
 
     /// The next stage of node 1 after these responses from nodes 2 and 3.
@@ -328,7 +396,7 @@ mod tests {
                 bootstrap.record_stage(node, stage, digest);
             }
         }
-        bootstrap.next_stage()
+        bootstrap.next_stage().map(|next| next.stage)
     }
 
     #[test]
@@ -349,6 +417,71 @@ mod tests {
         for (stage, reported_stages, expected) in cases {
             let answers = reported_stages.map(|reported| reported.map(|stage| response(stage, 1)));
             assert_eq!(next_stage_after(stage, answers), expected, "{stage:?}, {reported_stages:?}");
+        }
+    }
+
+    /// A founder of a cluster with 256 shards, which has started on an empty directory.
+    fn founder(node: usize, cores: u16) -> Bootstrap {
+        let mut record = BootRecord::clone(&bootstrap_in(BootstrapStage::New).record);
+        record.node = NodeId(node as u64 + 1);
+        record.founding.shards = 256;
+        record.sets[0].cores = cores;
+        Bootstrap::new(0, Arc::new(record))
+    }
+
+    /// Has one founder poll another, and save its next stage.
+    fn poll(founders: &mut [Bootstrap], from: usize, to: usize) {
+        let ControlReply::Bootstrap(stage, digest) = founders[to].reply() else { unreachable!() };
+        // The two are connected, so the polled node has forgotten any earlier process of the other one.
+        founders[to].peer_down(CoreAddr { node: NodeId(from as u64 + 1), core: 0 });
+        let founder = &mut founders[from];
+        founder.record_stage(NodeId(to as u64 + 1), stage, digest);
+        if let Some(Progress { stage, id_cores }) = founder.next_stage() {
+            founder.record = Arc::new(BootRecord { stage, id_cores, ..BootRecord::clone(&founder.record) });
+        }
+    }
+
+    /// Lets the founders poll each other until all have decided, and returns their core counts for the ids.
+    fn decide(founders: &mut [Bootstrap; 3]) -> [u16; 3] {
+        for (from, to) in [(0, 1), (0, 2), (1, 2), (1, 0), (2, 0), (2, 1)].repeat(5) {
+            poll(founders, from, to);
+        }
+        assert!(founders.iter().all(Bootstrap::is_decided));
+        founders.each_ref().map(|founder| founder.record.id_cores)
+    }
+
+    #[test]
+    fn ids_are_chosen_for_the_most_cores_unless_a_founder_wants_sequential_ones() {
+        for (cores, expected) in [([32, 32, 32], 32), ([8, 64, 16], 64), ([32, 4, 32], 0), ([32, 32, 65], 0)]
+        {
+            assert_eq!(decide(&mut [0, 1, 2].map(|node| founder(node, cores[node]))), [expected; 3]);
+        }
+    }
+
+    #[test]
+    fn founders_agree_on_the_ids_whatever_restarts_and_lost_directories_occur() {
+        for seed in 0..3000_u64 {
+            let mut draws = (seed << 16..).map(floe_raft::mix);
+            let mut below = |bound: u64| (draws.next().unwrap() % bound) as usize;
+            let choices = [4, 8, 16, 16, 32, 32, 32, 64];
+            let mut founders = [0, 1, 2].map(|node| founder(node, choices[below(8)]));
+            for _ in 0..60 {
+                let node = below(3);
+                if below(8) > 0 {
+                    poll(&mut founders, node, (node + 1 + below(2)) % 3);
+                    continue;
+                }
+                // The node restarts with other cores, and perhaps without its directory. Its peers notice later.
+                let mut restarted = founder(node, choices[below(8)]);
+                if below(2) > 0 {
+                    let sets = restarted.record.sets.clone();
+                    restarted.record =
+                        Arc::new(BootRecord { sets, ..BootRecord::clone(&founders[node].record) });
+                }
+                founders[node] = restarted;
+            }
+            let decided = decide(&mut founders);
+            assert_eq!(decided, [decided[0]; 3], "seed {seed}");
         }
     }
 

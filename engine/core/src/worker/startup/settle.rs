@@ -133,6 +133,7 @@ mod tests {
                 boundaries: Vec::new(),
             },
             stage: BootstrapStage::Bootstrapped,
+            id_cores: 0,
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,

@@ -48,6 +48,11 @@ impl Keys {
         self.map.locate(&self.keys[key as usize].0).expect("the shards cover every key")
     }
 
+    /// Whether the routing table has this shard at the same range epoch.
+    pub(super) fn is_routed_to(&self, shard: &Descriptor) -> bool {
+        self.map.get(shard.shard).is_some_and(|known| known.epoch.range == shard.epoch.range)
+    }
+
     /// Updates the routing table after splits or merges.
     pub(super) fn remap(&mut self, shards: &[Descriptor]) {
         self.map = ShardMap::new(shards.to_vec());

@@ -24,7 +24,8 @@ impl Clients {
         let at = self.random.below(u64::from(self.keys.len())) as u32;
         let shard = self.shard_of(at);
         let is_elsewhere = shard != self.shard_of(key);
-        let range_epoch = if is_elsewhere { RANGE_EPOCH } else { *self.random.pick(&[0, RANGE_EPOCH + 1]) };
+        let initial = if self.shards_may_split { RANGE_EPOCH } else { self.keys.route(at).epoch.range };
+        let range_epoch = if is_elsewhere { initial } else { *self.random.pick(&[0, initial + 1]) };
         if self.random.percent(50) {
             let query = Query::Get { key: self.keys.name(key) };
             let consistency = Consistency::Linearizable;
@@ -90,7 +91,11 @@ impl Clients {
                     (
                         OperationKind::Misrouted { .. },
                         Refusal::OutOfRange { descriptor } | Refusal::WrongEpoch { descriptor },
-                    ) => descriptor.shard == pending.shard && descriptor.epoch.range == RANGE_EPOCH,
+                    ) => {
+                        descriptor.shard == pending.shard
+                            && (descriptor.epoch.range == RANGE_EPOCH
+                                || self.keys.is_routed_to(descriptor) && !self.shards_may_split)
+                    }
                     (_, Refusal::WrongEpoch { .. }) => self.shards_may_split,
                     _ => false,
                 };
