@@ -58,6 +58,7 @@
 //! | `planner`, `sweep` | finds the moves that repair, drain and rebalance, among the shards that `sweep` selects |
 //! | `leaders`, `slowness` | decides which node should lead each shard |
 //! | `splits`, `range_pin` | decides which shards split next; placement rules for key ranges |
+//! | `split_size` | adapts the automatic split size to the amount of data |
 //! | `merges`, `kept` | decides which shards merge next; the boundaries that must stay |
 //! | `recovery` | recovers shards that have lost their majority, including the meta shard |
 //! | `ttl` | the key ranges whose rows expire |
@@ -81,6 +82,7 @@ mod range_pin;
 pub mod recovery;
 mod registry;
 pub mod slowness;
+mod split_size;
 mod splits;
 mod stalls;
 mod status;

@@ -42,13 +42,19 @@ pub(super) fn restore_layout(
     cluster: &ClusterStatus,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
+    let own = Splitting::of(&cluster.policy);
     if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) =
-        manifest.splitting.filter(|splitting| *splitting != Splitting::of(&cluster.policy))
+        manifest.splitting.filter(|splitting| *splitting != own)
     {
+        // Repeating the same size would turn an automatic one into a fixed one.
+        let size = if split_bytes == own.split_bytes {
+            String::new()
+        } else {
+            format!(" --split-size {}", split_bytes >> 20)
+        };
         reporter.warn(format!(
             "this cluster's split and merge settings differ from those of the backup's source; to match them, run \
-             `floe balance --split-size {} --split-load {split_load} --merge-after {merge_after_seconds}`",
-            split_bytes >> 20
+             `floe balance{size} --split-load {split_load} --merge-after {merge_after_seconds}`"
         ));
     }
 

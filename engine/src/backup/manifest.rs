@@ -75,7 +75,12 @@ pub(super) struct Splitting {
 }
 
 impl Splitting {
-    pub(super) fn of(&Policy { split_bytes, split_load, merge_after_seconds, .. }: &Policy) -> Self {
+    pub(super) fn of(policy: &Policy) -> Self {
+        let Policy { mut split_bytes, split_load, merge_after_seconds, .. } = *policy;
+        // An automatic size is recorded as the default, because its current value only reflects the amount of data.
+        if policy.has_automatic_split_size() {
+            split_bytes = Policy::new(policy.balance, policy.replication).split_bytes;
+        }
         Self { split_bytes, split_load, merge_after_seconds }
     }
 }

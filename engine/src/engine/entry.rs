@@ -28,6 +28,7 @@ use floe_directory::notes::{self, JOIN, REGISTRY_COPY};
 use floe_os::clock;
 use floe_os::vfs::DataPath;
 use floe_raft::ConfigError;
+use floe_shard::kinds::is_built_in;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -91,7 +92,7 @@ pub(super) fn resolve_identity(
     if let Some(keyring) = &keyring {
         keyring.check_node(config.node)?;
     }
-    let policy = initial_policy(config, listener.is_some(), &founding);
+    let policy = initial_policy(config, listener.is_some(), &founding, machine);
     let setup = ClusterStateSetup {
         cluster: config.cluster,
         founding,
@@ -113,17 +114,21 @@ pub(super) fn resolve_identity(
 }
 
 /// The initial placement policy of a cluster that this node bootstraps.
-fn initial_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
+fn initial_policy(config: &Config, listens: bool, founding: &Founding, machine: &str) -> Policy {
     let mut policy = Policy::new(Balance::Full, config.replication as u32);
     match config.listed().count() {
         0 if listens => policy.split_load = SPLIT_LOAD,
         // No other node can join a node without an address, so there is nowhere to move shards to. The application
         // may also rely on having a single shard.
-        0 => policy.split_bytes = 0,
+        0 => policy.set_split_bytes(Some(0)),
         _ => {
             policy = Policy::new(Balance::Off, founding.replication);
             policy.balance_after_split = true;
         }
+    }
+    // Only the built-in store can resume an interrupted snapshot transfer, which large shards need.
+    if !is_built_in(machine) {
+        policy.set_split_bytes(Some(policy.split_bytes));
     }
     policy
 }

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod elastic;
 mod identity;
+mod large_shard;
 mod late_changes;
 mod load;
 mod lost_nodes;

@@ -381,6 +381,7 @@ impl PlacementDriver {
 
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
+        draft.policy.adapt_split_size(&self.directory);
         self.plan_splits(now, draft);
         self.with_merges(now, draft, Merges::plan);
 
@@ -539,7 +540,9 @@ impl PlacementDriver {
             Change::Policy(ref policy) => {
                 let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
                 policy.validate()?;
-                draft.policy = Policy { balance_after_split, ..policy.clone() };
+                let mut policy = Policy { balance_after_split, ..policy.clone() };
+                policy.inherit_split_size(&draft.policy, &self.directory);
+                draft.policy = policy;
                 Ok(())
             }
             Change::Pin(ref pin) => {

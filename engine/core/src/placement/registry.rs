@@ -18,6 +18,7 @@ use super::error::{NodeError, PlacementError};
 use super::merges::MergeError;
 use super::meta_request::{NodeInfo, pack, unpack};
 use super::range_pin::RangePin;
+use super::split_size::SPLIT_MIB_MIN;
 use super::version::{ClusterFeature, ClusterVersion};
 use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
@@ -83,8 +84,10 @@ pub struct Policy {
     /// A shard splits when it reaches this size, or an eighth of it if its state machine keeps everything in
     /// memory.
     ///
-    /// 0 disables splitting by size. Any other value must be at least 1 MiB. The default is 512 MiB, or 0 in a
-    /// cluster that an earlier release created and on a node without an address.
+    /// 0 disables splitting by size. Any other value must be at least 1 MiB. By default the cluster
+    /// [chooses the size](Policy::has_automatic_split_size), until it is changed here or with
+    /// [`Policy::set_split_bytes`]. With a custom state machine the default is a fixed 512 MiB, and on a node without
+    /// an address it is 0. A cluster that an earlier release created keeps its size.
     pub split_bytes: u64,
     /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides those
     /// requests evenly. Reads that are served under a lease do not count.
@@ -96,6 +99,9 @@ pub struct Policy {
     /// is bootstrapped from a list of members, and is cleared whenever `balance` is set to anything but `Off`.
     /// While it is set, voters are spread over zones even though `balance` is `Off`.
     pub balance_after_split: bool,
+    /// The split size that the cluster has chosen, or 0 (see `split_size.rs`).
+    // This field occupies what used to be padding, so older releases ignore it and write 0.
+    pub(super) automatic_split_mib: u16,
 }
 
 impl Policy {
@@ -109,16 +115,24 @@ impl Policy {
             moves_per_node: 2,
             merge_after_seconds: 3600,
             move_bytes_per_second: 64 << 20,
-            split_bytes: 512 << 20,
+            split_bytes: u64::from(SPLIT_MIB_MIN) << 20,
             split_load: 0,
             balance_after_split: false,
+            automatic_split_mib: SPLIT_MIB_MIN,
         }
     }
 
     /// Turns off automatic splits and merges, for a cluster that an earlier release created. Its applications may
     /// rely on certain keys staying in one shard.
     pub(super) fn without_splits_and_merges(self) -> Self {
-        Self { split_bytes: 0, merge_after_seconds: 0, split_load: 0, balance_after_split: false, ..self }
+        Self {
+            split_bytes: 0,
+            automatic_split_mib: 0,
+            merge_after_seconds: 0,
+            split_load: 0,
+            balance_after_split: false,
+            ..self
+        }
     }
 
     pub(super) fn validate(&self) -> Result<(), PlacementError> {
@@ -246,7 +260,7 @@ const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
 const MAGIC_WITH_VERSION: &[u8] = b"floemet4";
 const _: () =
     assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` must move no field");
-const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` must move no field");
+const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "newer fields must fit into the padding");
 
 /// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ mod cancels;
 mod cores;
 mod merges;
 mod scale;
+mod split_size;
 mod versions;
 mod zones;
 
@@ -356,9 +357,11 @@ fn wire_format_is_unchanged_and_corrupt_requests_do_not_panic() {
     let mut cluster = TestCluster::new(2, &["zone=a", ""]);
     let mut status = cluster.run(2);
     assert!(cluster.registry.moves().count() > 0);
-    // Zero the fields that were added for transactions and merges, because an older node has padding there.
+    // Zero the fields that were added later, because an older node has padding there.
     cluster.registry.policy.merge_after_seconds = 0;
     status.policy.merge_after_seconds = 0;
+    status.policy.automatic_split_mib = 0;
+    cluster.registry.policy.automatic_split_mib = 0;
     status.version = ClusterVersion::UNKNOWN;
     let heard = MetaReply::ReportAccepted {
         term: 1,

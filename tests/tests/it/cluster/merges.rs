@@ -118,6 +118,9 @@ fn idle_shards_merge_automatically_except_at_manual_boundaries() {
     await_cluster(&client, |status| status.shards <= 2 && status.is_settled);
     assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);
+
+    assert!(!stdout_of_line(cluster.address(1), "balance").contains("(auto)"));
+    assert!(stdout_of_line(cluster.address(1), "balance --split-size auto").contains("(auto)"));
 }
 
 #[test]

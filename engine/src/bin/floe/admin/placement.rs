@@ -10,7 +10,9 @@ use crate::cluster::Cluster;
 use crate::repair::members::parse_node_id;
 use clap::{Args, ValueEnum};
 use floe::rows::escape;
-use floe::{Balance, Client, ClusterError, ClusterNode, NodeId, NodeState, ShardId};
+use floe::{
+    Balance, Client, ClusterError, ClusterNode, ClusterStatus, ClusterVersion, NodeId, NodeState, ShardId,
+};
 use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::json;
 use std::ops::ControlFlow;
@@ -82,6 +84,18 @@ pub struct ExplainArgs {
     json: bool,
 }
 
+/// A split size in bytes, or `None` for an automatic one.
+#[derive(Clone, Copy)]
+struct SplitSize(Option<u64>);
+
+fn parse_split_size(text: &str) -> Result<SplitSize, &'static str> {
+    if text == "auto" {
+        return Ok(SplitSize(None));
+    }
+    let mib: u32 = text.parse().map_err(|_| "expected a number of MiB, or auto")?;
+    Ok(SplitSize(Some(u64::from(mib) << 20)))
+}
+
 /// Shows and changes the cluster's automatic rebalancing and splitting. These settings apply to all nodes, and survive
 /// restarts.
 #[derive(Args)]
@@ -106,9 +120,10 @@ pub struct BalanceArgs {
     /// The average rate at which a node sends, and receives, data for moves.
     #[arg(long, value_name = "MIB_PER_SECOND")]
     move_rate: Option<u32>,
-    /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never.
-    #[arg(long, value_name = "MIB")]
-    split_size: Option<u32>,
+    /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never; auto = between 512 MiB and
+    /// 4 GiB, growing with the data per node.
+    #[arg(long, value_name = "MIB", value_parser = parse_split_size)]
+    split_size: Option<SplitSize>,
     /// A shard splits at this load, if some key divides it evenly; 0 = never.
     #[arg(long, value_name = "REQUESTS_PER_SECOND")]
     split_load: Option<u32>,
@@ -303,7 +318,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let before = client.cluster().wait()?.policy;
+    let ClusterStatus { policy: before, version, .. } = client.cluster().wait()?;
     let mut policy = before.clone();
     policy.balance = match args.mode {
         None => policy.balance,
@@ -316,13 +331,26 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     policy.moves_per_node = args.moves_per_node.unwrap_or(policy.moves_per_node);
     policy.move_bytes_per_second =
         args.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
-    policy.split_bytes = args.split_size.map_or(policy.split_bytes, |size| u64::from(size) << 20);
+    if let Some(SplitSize(bytes)) = args.split_size {
+        policy.set_split_bytes(bytes);
+    }
     policy.split_load = args.split_load.unwrap_or(policy.split_load);
     policy.merge_after_seconds = args.merge_after.unwrap_or(policy.merge_after_seconds);
     policy.balance_after_split &= args.mode.is_none();
 
+    // An older placement driver would store a fixed 512 MiB instead, and split all larger shards.
+    let becomes_automatic = policy.has_automatic_split_size() && !before.has_automatic_split_size();
+    if becomes_automatic && version < ClusterVersion::V0_6 {
+        let advice = "upgrade all nodes, then run `floe upgrade finish`";
+        return Err(format!("`--split-size auto` needs cluster version 0.6: {advice}").into());
+    }
+
     if policy != before {
         client.set_policy(policy.clone()).wait()?;
+        if becomes_automatic {
+            // Show the size that the cluster has chosen.
+            policy = client.cluster().wait()?.policy;
+        }
     }
     print_line(&if args.json { policy_json(&policy).to_string() } else { policy_text(&policy) })
 }

@@ -46,7 +46,9 @@ pub fn listed(nodes: &[u64]) -> String {
 }
 
 pub fn policy_text(policy: &Policy) -> String {
-    let by_size = (policy.split_bytes > 0).then(|| format!("at {}", BinaryBytes(policy.split_bytes)));
+    let automatic = if policy.has_automatic_split_size() { " (auto)" } else { "" };
+    let by_size =
+        (policy.split_bytes > 0).then(|| format!("at {}{automatic}", BinaryBytes(policy.split_bytes)));
     let by_load = (policy.split_load > 0).then(|| format!("at {} requests/s", policy.split_load));
     let splits = by_size.into_iter().chain(by_load).reduce(|size, load| format!("{size} or {load}"));
     format!(
@@ -112,6 +114,7 @@ pub fn policy_json(policy: &Policy) -> Value {
         "dead_after_seconds": policy.dead_after.as_secs(), "moves_per_node": policy.moves_per_node,
         "move_bytes_per_second": policy.move_bytes_per_second,
         "split_bytes": policy.split_bytes,
+        "split_size_is_automatic": policy.has_automatic_split_size(),
         "split_load": policy.split_load,
         "merge_after_seconds": policy.merge_after_seconds,
         "balance_after_split": policy.balance_after_split,
