@@ -18,12 +18,13 @@ use super::error::{NodeError, PlacementError};
 use super::merges::MergeError;
 use super::meta_request::{NodeInfo, pack, unpack};
 use super::range_pin::RangePin;
+use super::split_size::SPLIT_MIB_MIN;
 use super::version::{ClusterFeature, ClusterVersion};
 use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::archive::{decode_with_magic, encode_with_magic};
-use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
+use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split, is_pre_split_boundary};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -83,8 +84,10 @@ pub struct Policy {
     /// A shard splits when it reaches this size, or an eighth of it if its state machine keeps everything in
     /// memory.
     ///
-    /// 0 disables splitting by size. Any other value must be at least 1 MiB. The default is 512 MiB, or 0 in a
-    /// cluster that an earlier release created and on a node without an address.
+    /// 0 disables splitting by size. Any other value must be at least 1 MiB. By default the cluster
+    /// [chooses the size](Policy::has_automatic_split_size), until it is changed here or with
+    /// [`Policy::set_split_bytes`]. With a custom state machine the default is a fixed 512 MiB, and on a node without
+    /// an address it is 0. A cluster that an earlier release created keeps its size.
     pub split_bytes: u64,
     /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides those
     /// requests evenly. Reads that are served under a lease do not count.
@@ -96,6 +99,9 @@ pub struct Policy {
     /// is bootstrapped from a list of members, and is cleared whenever `balance` is set to anything but `Off`.
     /// While it is set, voters are spread over zones even though `balance` is `Off`.
     pub balance_after_split: bool,
+    /// The split size that the cluster has chosen, or 0 (see `split_size.rs`).
+    // This field occupies what used to be padding, so older releases ignore it and write 0.
+    pub(super) automatic_split_mib: u16,
 }
 
 impl Policy {
@@ -109,16 +115,24 @@ impl Policy {
             moves_per_node: 2,
             merge_after_seconds: 3600,
             move_bytes_per_second: 64 << 20,
-            split_bytes: 512 << 20,
+            split_bytes: u64::from(SPLIT_MIB_MIN) << 20,
             split_load: 0,
             balance_after_split: false,
+            automatic_split_mib: SPLIT_MIB_MIN,
         }
     }
 
     /// Turns off automatic splits and merges, for a cluster that an earlier release created. Its applications may
     /// rely on certain keys staying in one shard.
     pub(super) fn without_splits_and_merges(self) -> Self {
-        Self { split_bytes: 0, merge_after_seconds: 0, split_load: 0, balance_after_split: false, ..self }
+        Self {
+            split_bytes: 0,
+            automatic_split_mib: 0,
+            merge_after_seconds: 0,
+            split_load: 0,
+            balance_after_split: false,
+            ..self
+        }
     }
 
     pub(super) fn validate(&self) -> Result<(), PlacementError> {
@@ -246,7 +260,7 @@ const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
 const MAGIC_WITH_VERSION: &[u8] = b"floemet4";
 const _: () =
     assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` must move no field");
-const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` must move no field");
+const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "newer fields must fit into the padding");
 
 /// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -256,8 +270,8 @@ pub struct Registry {
     /// This and the next four fields occupy what was padding in `floemet2`, so older nodes ignore them and write
     /// zeros.
     pub transactions: Transactions,
-    /// Whether shards may have been merged or recovered. If so, a shard's range may be wider than a cached map
-    /// says, or may belong to another shard.
+    /// Whether shards may have been merged or recovered, or initial shards have other ids than the sequential ones.
+    /// If so, a shard's range may be wider than a cached map says, or may belong to another shard.
     pub has_merges: bool,
     /// The cluster version, if it is 0.4 or later. Read it through [`Self::cluster_version`].
     pub(super) finished: ClusterVersion,
@@ -414,6 +428,15 @@ impl Registry {
         let is_leaving =
             |record: &NodeRecord| matches!(record.state, MemberState::Evicting | MemberState::Draining);
         !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
+    }
+
+    /// Whether an initial shard other than the first began at this key.
+    pub(super) fn is_initial_boundary(&self, key: &[u8]) -> bool {
+        if self.boundaries.is_empty() {
+            let (_, shards, _) = self.founding;
+            return is_pre_split_boundary(shards, key);
+        }
+        self.boundaries.binary_search_by(|boundary| boundary[..].cmp(key)).is_ok()
     }
 
     /// The cluster's bootstrap settings, or `None` if they are invalid.

@@ -25,7 +25,7 @@
 //! until the borrowers have given back the excess.
 
 use super::backpressure::Backpressure;
-use crate::protocol::control::figures::CoreLoad;
+use crate::protocol::control::node_metrics::CoreLoad;
 use crate::worker::context::Context;
 use floe_shard::changes::WatchLimits;
 use floe_wal::DiskQueue;
