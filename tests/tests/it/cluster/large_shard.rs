@@ -1,7 +1,7 @@
 //! Moves and repairs a shard of the largest automatic split size, while it is being written.
 
 use crate::fixture::{GUARD, await_settled, put_pipelined, retry_until, start_cluster};
-use crate::storage::damage::{metric, tables};
+use crate::storage::corruption::{metric, tables};
 use floe::testing::Cluster;
 use floe::{CheckOptions, Client, NodeId, ShardId};
 use floe_checker::random::Random;
