@@ -16,7 +16,9 @@
 //! ```
 //!
 //! The format version is 2, or 3 for a cluster that was bootstrapped with `boundaries`. In version 3 the boundary
-//! keys follow the members, each preceded by its length as a u32.
+//! keys follow the members, each preceded by its length as a u32. Version 4 is for a cluster with chosen shard ids,
+//! which earlier releases must not open, because they would create other shards. It has any boundaries, and then
+//! [`BootRecord::id_cores`] as a u16.
 //!
 //! | flag bit | meaning |
 //! |---|---|
@@ -25,7 +27,6 @@
 //! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
 //! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
 //! | 5 | Each stream in which the node has settled has a frame. Releases before 0.6 clear this bit, because a core without shards or leases may write none. |
-//! | 6 | [`BootRecord::id_cores`] is not 0, and precedes the CRC as a u16. Releases before 0.6 reject the record because of its length. They must, because they would create other shards. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -36,12 +37,12 @@ use std::fmt;
 const MAGIC: &[u8; 8] = b"FLOENODE";
 const VERSION: u32 = 2;
 const VERSION_WITH_BOUNDARIES: u32 = 3;
+const VERSION_WITH_ID_CORES: u32 = 4;
 const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
 const FLAG_HAS_FRAMES: u32 = 1 << 5;
-const FLAG_HAS_ID_CORES: u32 = 1 << 6;
 
 /// Why a file is not a valid boot record. The message is meant to follow the file's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +51,7 @@ pub enum BootRecordError {
     Magic,
     #[error("its checksum does not match")]
     Checksum,
-    #[error("its format version is {0}; this build supports {VERSION} and {VERSION_WITH_BOUNDARIES}")]
+    #[error("its format version is {0}; this build supports {VERSION} to {VERSION_WITH_ID_CORES}")]
     Version(u32),
     #[error("it claims {sets} stream sets and {members} members in {bytes} bytes")]
     Length { sets: usize, members: usize, bytes: usize },
@@ -224,16 +225,26 @@ impl BootRecord {
         is_empty && self.settled_streams().any(|settled| settled == stream)
     }
 
+    /// The oldest version that can hold the record.
+    fn format_version(&self) -> u32 {
+        if self.id_cores > 0 {
+            VERSION_WITH_ID_CORES
+        } else if self.founding.boundaries.is_empty() {
+            VERSION
+        } else {
+            VERSION_WITH_BOUNDARIES
+        }
+    }
+
     /// Encodes the record as the contents of the file.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_slice(MAGIC);
-        out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
+        out.put_u32_le(self.format_version());
         let flags = if self.settled { FLAG_SETTLED } else { 0 }
             | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
             | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 }
-            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 }
-            | if self.id_cores > 0 { FLAG_HAS_ID_CORES } else { 0 };
+            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
@@ -278,7 +289,7 @@ impl BootRecord {
 
         let mut rest = &body[8..];
         let version = rest.get_u32_le();
-        if ![VERSION, VERSION_WITH_BOUNDARIES].contains(&version) {
+        if !(VERSION..=VERSION_WITH_ID_CORES).contains(&version) {
             return Err(BootRecordError::Version(version));
         }
 
@@ -294,7 +305,7 @@ impl BootRecord {
         let shards = rest.get_u32_le();
         let replication = rest.get_u32_le();
         let mut id_cores = 0;
-        if flags & FLAG_HAS_ID_CORES != 0
+        if version == VERSION_WITH_ID_CORES
             && let Some((before, last)) = rest.split_last_chunk()
         {
             id_cores = u16::from_le_bytes(*last);
@@ -303,9 +314,12 @@ impl BootRecord {
         // Check the counts against the remaining length before allocating. Version 2 ends after the members, and
         // version 3 must continue with boundaries.
         let boundary_bytes = rest.len().checked_sub((set_count + members) * 8);
-        if set_count == 0
-            || boundary_bytes.is_none_or(|boundary_bytes| (boundary_bytes == 0) != (version == VERSION))
-        {
+        let has_valid_length = boundary_bytes.is_some_and(|boundary_bytes| match version {
+            VERSION => boundary_bytes == 0,
+            VERSION_WITH_BOUNDARIES => boundary_bytes > 0,
+            _ => id_cores > 0,
+        });
+        if set_count == 0 || !has_valid_length {
             return Err(BootRecordError::Length { sets: set_count, members, bytes: rest.len() });
         }
 
@@ -385,18 +399,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn record_with_chosen_ids_is_invalid_for_a_release_that_ignores_their_flag() {
+    fn record_with_chosen_ids_has_a_version_that_earlier_releases_reject() {
         for boundaries in [Vec::new(), vec![b"m".to_vec()]] {
             let founding = Founding { boundaries, ..record().founding };
             let record = BootRecord { founding, id_cores: 32, ..record() };
-            let mut bytes = record.encode().to_vec();
+            let bytes = record.encode();
+            assert_eq!(bytes[8..12], 4u32.to_le_bytes());
             assert_eq!(BootRecord::decode(&bytes), Ok(record));
-
-            bytes[12] &= !(FLAG_HAS_ID_CORES as u8);
-            bytes.truncate(bytes.len() - 4);
-            bytes.extend(crc(&bytes).to_le_bytes());
-            let error = BootRecord::decode(&bytes).unwrap_err();
-            assert!(matches!(error, BootRecordError::Length { .. } | BootRecordError::TruncatedBoundary));
         }
     }
 
