@@ -140,6 +140,11 @@ impl Ticket {
             class: OpClass::Shard,
         }
     }
+
+    /// Like [`Ticket::of_plain`], for a transaction's get.
+    pub(crate) fn of_unlocked_get(id: u64, key: &[u8]) -> Self {
+        Self { class: OpClass::Coordination, ..Self::of_plain(id, key, true) }
+    }
 }
 
 impl State {
@@ -316,11 +321,13 @@ impl Session {
     }
 
     /// Queues the responses to admitted gets. The caller must call `send` later.
-    pub(crate) fn finish_gets(&self, hits: &Hits) {
+    pub(crate) fn finish_gets(&self, hits: Hits) {
         let bytes_of = |found: Option<(u64, &[u8])>| found.map_or(0, |(_, value)| value.len());
-        let Some((_, first)) = hits.all.first() else { return };
         let mut state = self.state.lock();
-        state.waiting.plain.reserve(hits.all.len(), bytes_of(hits.row(first)));
+        let first = hits.all.first().map(|(_, hit)| hit).or(hits.unlocked.first().map(|(_, hit, _)| hit));
+        if let Some(first) = first {
+            state.waiting.plain.reserve(hits.all.len() + hits.unlocked.len(), bytes_of(hits.row(first)));
+        }
         for (ticket, hit) in &hits.all {
             debug_assert!(ticket.only_reads, "request {} is among the gets, but is not a read", ticket.id);
             let found = hits.row(hit);
@@ -332,6 +339,20 @@ impl Session {
             } else {
                 state.finish(*ticket, Reply::Value(hits.to_owned(hit)));
             }
+        }
+        for (ticket, hit, age_ns) in &hits.unlocked {
+            let found = hits.row(hit);
+            let bytes = bytes_of(found);
+            if state.has_room_for(bytes) {
+                state.release_capacity(*ticket);
+                state.waiting_bytes += bytes;
+                state.waiting.plain.unlocked_value(ticket.id, found, *age_ns);
+            } else {
+                state.finish(*ticket, Reply::busy(BusyReason::Transport));
+            }
+        }
+        for (ticket, reply) in hits.long_replies {
+            state.finish(ticket, reply);
         }
     }
 

@@ -98,15 +98,11 @@ impl Raft {
         }
     }
 
-    /// Returns a lower bound for the time that has passed on any other clock while `elapsed` has passed on this
-    /// one. It applies the same margins as a lease, and is 0 if leases are off.
+    /// Returns the margins of a lease. If leases are off, no clock is trusted, and the margins use up any duration.
     #[doc(hidden)]
-    pub fn min_elapsed_on_other_clocks(&self, elapsed: Nanos) -> Nanos {
-        if !self.config.leases {
-            return 0;
-        }
-        if_planted!(Bug::NoDriftMargin => return elapsed);
-        promised_until(0, elapsed, &self.config).saturating_sub(self.config.lease_slack_ns)
+    pub fn clock_margins(&self) -> ClockMargins {
+        let slack_ns = if self.config.leases { self.config.lease_slack_ns } else { Nanos::MAX };
+        ClockMargins { drift_ppm: self.config.lease_drift_ppm, slack_ns }
     }
 
     /// Returns the current lease, or `None` unless this replica leads and may serve reads from its applied state. A
@@ -191,10 +187,32 @@ impl Leader {
 /// Returns the time on the leader's clock until which a voter is guaranteed to be bound, given that it responded
 /// with `promise_ns` to a message sent at `sent_at`. This subtracts the drift, but not the slack.
 pub(crate) fn promised_until(sent_at: Nanos, promise_ns: Nanos, config: &Config) -> Nanos {
+    sent_at.saturating_add(without_drift(promise_ns, config.lease_drift_ppm))
+}
+
+/// Shortens a duration by the most that another clock may drift during it.
+#[inline]
+fn without_drift(ns: Nanos, drift_ppm: u32) -> Nanos {
     const MILLION: u64 = 1_000_000;
-    let mut ppm = u64::from(config.lease_drift_ppm);
+    let mut ppm = u64::from(drift_ppm);
     if_planted!(Planted::LeaseWithoutDrift => ppm = 0);
     // This runs for every response. Splitting the product avoids both an overflow and a slow 128-bit division.
-    let drift = promise_ns / MILLION * ppm + (promise_ns % MILLION * ppm).div_ceil(MILLION);
-    sent_at.saturating_add(promise_ns.saturating_sub(drift))
+    let drift = ns / MILLION * ppm + (ns % MILLION * ppm).div_ceil(MILLION);
+    ns.saturating_sub(drift)
+}
+
+/// The allowances for measuring a duration on one clock, and relying on it on another.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockMargins {
+    drift_ppm: u32,
+    slack_ns: Nanos,
+}
+
+impl ClockMargins {
+    /// Returns a lower bound for the time that has passed on any other clock while `elapsed` has passed on this one.
+    #[inline]
+    pub fn min_elapsed_on_other_clocks(self, elapsed: Nanos) -> Nanos {
+        without_drift(elapsed, self.drift_ppm).saturating_sub(self.slack_ns)
+    }
 }

@@ -185,6 +185,8 @@ pub use change::MembershipChange;
 pub use config::{Config, ConfigError};
 pub use error::{ChangeError, NotHeld, Refused};
 pub use lazy::{Lazy, Part};
+#[doc(hidden)]
+pub use lease::ClockMargins;
 pub use lease::Lease;
 #[doc(hidden)]
 pub use lend::{Entries, LentAppend};

@@ -508,6 +508,18 @@ bugs! {
     UnlockedReadValidated,
     /// A repeated read is assumed to have been valid since the first one.
     RereadKeepsStart,
+    /// The age that a view reports to another node or a remote client includes no margin for clock drift.
+    ViewAgeWithoutMargin,
+    /// A view's note dates a row by the sample before the one that covers it.
+    NoteSampleTooOld,
+    /// A view's note dates an absent key without regard to deletes.
+    NoteIgnoresDeletes,
+    /// A view serves a transaction's read from another node or a remote client although its lease has ended.
+    UnlockedReadWithoutLease,
+    /// A response without a lock confirms the earlier reads that have none, as if they shared a lock.
+    UnlockedReadConfirmsEarlier,
+    /// A late response without a lock counts as valid for as long as the unlocked reads that have overtaken it.
+    LateUnlockedReadExtended,
     /// An append ignores locks and leader-validated ranges on its prefix.
     AppendPassesLocks,
     /// An overdue primary counts a witness that does not respond as staged.

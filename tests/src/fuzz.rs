@@ -23,6 +23,7 @@ use floe::transport::{HELLO_LEN, Hello};
 use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};
 use floe_core::boot_record::{BootRecord, BootstrapStage, Founding, StreamSet};
+use floe_core::op::Op;
 use floe_core::placement::recovery::{RecoveryRequest, StoredPlan};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
@@ -34,9 +35,10 @@ use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ownership::{MergeRequest, RecoveryOrder};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Consistency, Query, Request};
+use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::{
-    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Stamp,
-    StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
+    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Route,
+    Stamp, StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
 };
 use floe_wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
 use floe_wal::{Record, ShardState};
@@ -177,6 +179,12 @@ fn short_client_rows() -> Vec<u8> {
     frames.written(3, 9);
     frames.value(4, Some((9, b"value")));
     frames.value(5, None);
+    let spans = vec![(Span::Key("key".into()), Access::Read)];
+    let reads = Reads { reader: Some(7), spans, accepts_unlocked: true, ..Reads::default() };
+    let op = Op::Leader(Route { shard, range_epoch: 2 }, LeaderRequest::ReadMany(reads.into()).into());
+    let (get, key) = codec::UnlockedGet::of(&op).expect("it reads one key");
+    frames.unlocked_get(6, 1_000_000, get, key);
+    frames.unlocked_value(7, Some((9, b"value")), 1_000_000);
     frames.finish().concat()
 }
 

@@ -88,6 +88,8 @@ pub enum Feature {
     // Release 0.6.0, protocol 9.
     /// A commit with appends names their routing key as its primary key.
     AppendRouting,
+    /// Shorter encodings of a transaction's get, and of a response that has an age instead of a lock.
+    UnlockedGets,
 }
 
 impl Feature {
@@ -121,7 +123,7 @@ impl Feature {
             | Self::ContendedKeys
             | Self::NodeMetrics => 7,
             Self::RecordedVersionFloors | Self::CompactClientRows | Self::Mutations | Self::Readmissions => 8,
-            Self::AppendRouting => 9,
+            Self::AppendRouting | Self::UnlockedGets => 9,
         })
     }
 }

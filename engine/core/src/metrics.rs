@@ -314,6 +314,8 @@ numbers! {
 pub struct ViewReads {
     linearizable: Counter,
     stale: Counter,
+    /// Reads that another node has forwarded, and has already counted as requests.
+    forwarded: Counter,
 }
 
 impl ViewReads {
@@ -321,6 +323,16 @@ impl ViewReads {
     #[inline]
     pub fn count(&self, consistency: Consistency) {
         if consistency.is_linearizable() { self.linearizable.add(1) } else { self.stale.add(1) }
+    }
+
+    /// Counts the keys of a client's transactional read.
+    pub fn count_keys(&self, keys: u64) {
+        self.linearizable.add(keys);
+    }
+
+    /// Counts the keys of a transactional read that another node has forwarded.
+    pub(crate) fn count_forwarded_keys(&self, keys: u64) {
+        self.forwarded.add(keys);
     }
 
     /// Counts a request, if it is a read.
@@ -335,7 +347,7 @@ impl ViewReads {
         let linearizable = self.linearizable.sum();
         sum.view_reads = linearizable + self.stale.sum();
         sum.requests += sum.view_reads;
-        sum.reads += linearizable;
+        sum.reads += linearizable + self.forwarded.sum();
     }
 }
 

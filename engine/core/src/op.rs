@@ -15,11 +15,12 @@ pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
+use floe_raft::Nanos;
 use floe_shard::changes::{ChangesRequest, WaitPolicy};
-use floe_shard::transaction::{STEP_VERSION_MUTATIONS, Span};
+use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, STEP_VERSION_MUTATIONS, SmallBytes, Span};
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
-    Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
+    QueryResult, Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
 };
 use std::sync::Arc;
 
@@ -180,6 +181,20 @@ impl Op {
         self.consistency().is_some()
     }
 
+    /// Returns the route and the keys if the op is a transaction's read that a view may serve without a lock.
+    #[inline]
+    pub fn as_unlocked_read(&self) -> Option<(Route, &Reads)> {
+        let Self::Leader(route, request) = self else { return None };
+        let LeaderRequest::ReadMany(reads) = &**request else { return None };
+        // Only the leader can leave the claims of a ticket, or reject a malformed request.
+        let is_eligible = reads.accepts_unlocked
+            && reads.ticket.is_none()
+            && !reads.is_keys_only
+            && (1..=READ_KEYS_MAX).contains(&reads.spans.len())
+            && reads.spans.iter().all(|(span, _)| matches!(span, Span::Key(_)));
+        is_eligible.then_some((*route, reads))
+    }
+
     /// Whether the op releases a lock, a pause or the keys of a frozen shard. Such ops are exempt from
     /// backpressure.
     #[inline]
@@ -262,6 +277,16 @@ impl Reply {
 
     pub fn busy(reason: BusyReason) -> Self {
         Self::Refused(Refusal::Busy(reason))
+    }
+
+    /// The reply to a transaction's read that a view has served. The pages have no lock.
+    pub fn unlocked_pages(pages: Vec<Page>, age_ns: Nanos) -> Self {
+        Self::Leader(LeaderReply::Pages(Pages { age_ns, ..Pages::without_age(pages) }).into())
+    }
+
+    /// Like [`Reply::unlocked_pages`], for one key.
+    pub fn unlocked_row(key: SmallBytes, row: Option<Versioned>, age_ns: Nanos) -> Self {
+        Self::unlocked_pages(vec![Page::new(Span::Key(key), false, QueryResult::Value(row))], age_ns)
     }
 
     /// A permanent rejection: repeating the op will not help.

@@ -1,8 +1,9 @@
 //! Views of shards, which are immutable states that any thread can read without involving a core.
 //!
-//! A core publishes the latest view of each shard in a [`read_cell`]. Scans and snapshots read [`held_views`],
-//! backups read [`checkpoints`], and [`checks`] compute the checksum of a replica's rows. [`compactions`] has no
-//! views, but is here because requests share it with the cores in the same way as checks.
+//! A core publishes the latest view of each shard in a [`read_cell`], which also serves the [`unlocked_reads`] of
+//! transactions. Scans and snapshots read [`held_views`], backups read [`checkpoints`], and [`checks`] compute the
+//! checksum of a replica's rows. [`compactions`] has no views, but is here because requests share it with the cores in
+//! the same way as checks.
 
 pub mod checkpoints;
 pub mod checks;
@@ -10,6 +11,7 @@ pub mod compactions;
 pub mod held_views;
 pub mod read_cell;
 mod snapshots;
+pub mod unlocked_reads;
 
 use crate::protocol::control::check::SHARDS_MAX;
 

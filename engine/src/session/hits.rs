@@ -4,6 +4,9 @@
 
 use super::Ticket;
 use bytes::Bytes;
+use floe_core::op::Reply;
+use floe_core::protocol::codec::COPY_BYTES_MAX;
+use floe_raft::Nanos;
 use floe_shard::{Versioned, View};
 use std::ops::Range;
 
@@ -23,22 +26,51 @@ pub(crate) enum Hit {
 /// The results of gets, in order.
 pub(crate) struct Hits {
     pub(crate) all: Vec<(Ticket, Hit)>,
+    /// The gets of transactions, each with the age of its row.
+    pub(super) unlocked: Vec<(Ticket, Hit, Nanos)>,
+    /// The replies to those gets of transactions whose values are too long for a short row.
+    pub(super) long_replies: Vec<(Ticket, Reply)>,
     values: Vec<u8>,
 }
 
 impl Hits {
     pub(crate) fn with_capacity(gets: usize) -> Self {
-        Self { all: Vec::with_capacity(gets), values: Vec::with_capacity(gets * VALUE_BYTES_EXPECTED) }
+        let values = Vec::with_capacity(gets * VALUE_BYTES_EXPECTED);
+        Self { all: Vec::with_capacity(gets), unlocked: Vec::new(), long_replies: Vec::new(), values }
     }
 
     /// Reads a key and adds the result. Returns false if the view cannot read it without blocking.
     pub(crate) fn read(&mut self, ticket: Ticket, view: &dyn View, key: &[u8]) -> bool {
+        let Some(hit) = self.find(view, key) else { return false };
+        self.all.push((ticket, hit));
+        true
+    }
+
+    /// Like [`Hits::read`], for a transaction. It also returns false if `age_of` knows no age for the row's version.
+    pub(crate) fn read_unlocked(
+        &mut self,
+        ticket: Ticket,
+        view: &dyn View,
+        key: &[u8],
+        age_of: impl FnOnce(Option<u64>) -> Option<Nanos>,
+    ) -> bool {
+        let Some(hit) = self.find(view, key) else { return false };
+        let row = self.row(&hit);
+        let Some(age_ns) = age_of(row.map(|(version, _)| version)) else { return false };
+        if row.is_some_and(|(_, value)| value.len() >= COPY_BYTES_MAX) {
+            self.long_replies.push((ticket, Reply::unlocked_row(key.into(), self.to_owned(&hit), age_ns)));
+        } else {
+            self.unlocked.push((ticket, hit, age_ns));
+        }
+        true
+    }
+
+    #[inline]
+    fn find(&mut self, view: &dyn View, key: &[u8]) -> Option<Hit> {
         let start = self.values.len();
         let copied = view.append_now(key, &mut self.values);
         let copied = copied.map(|version| Hit::Copied { version, value: start..self.values.len() });
-        let Some(hit) = copied.or_else(|| view.get_now(key).map(Hit::Owned)) else { return false };
-        self.all.push((ticket, hit));
-        true
+        copied.or_else(|| view.get_now(key).map(Hit::Owned))
     }
 
     /// Returns the version and the value that a get has found.

@@ -41,6 +41,9 @@ pub struct Reads {
     /// A key may be read from a committed part that is not written yet. Such a row has version 0. Release 0.4 has
     /// zeroed padding in place of this flag, so it neither sets nor reads it.
     pub accepts_decided: bool,
+    /// A node may serve the keys from a published view if their rows are old. It then takes no lock, and the pages have
+    /// [`Token::NONE`]. Release 0.5 has zeroed padding in place of this flag, so it neither reads nor forwards it.
+    pub accepts_unlocked: bool,
 }
 
 const _: () = assert!(size_of::<ArchivedReads>() == 80, "the archived layout is part of the protocol");

@@ -151,7 +151,7 @@ impl Replica {
     /// Returns the note for a view of the current state, if this replica is a leader that keeps a history.
     #[inline]
     pub(crate) fn view_note(&self, now: Nanos) -> Option<ViewNote> {
-        let note = self.work.participant.view_note(now, self.raft.term(), self.descriptor.epoch.range)?;
+        let note = self.work.participant.view_note(now, &self.raft, self.descriptor.epoch.range)?;
         self.is_leading().then_some(note)
     }
 

@@ -9,35 +9,53 @@
 
 use crate::command::transaction::Span;
 use crate::leader_request::Page;
-use crate::query::Versioned;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::{ClockMargins, Nanos, if_planted};
 
 /// When there are this many samples, every second one is dropped, so older samples become sparser.
 const SAMPLES_MAX: usize = 64;
 
-/// A view's note is at least this old. Newer rows may be contended, and their reads must learn about claims from the
-/// leader.
+/// The samples in a view's note are at least this old. Newer rows may be contended, and their reads must learn about
+/// claims from the leader.
 const NOTE_AGE_NS_MIN: Nanos = 50_000_000;
 
-/// One sample of a `History`, which is published with a view. It tells a transaction on another thread since when
-/// the older rows of that view have been unchanged.
+/// A few samples of a `History`, which are published with a view. They tell a transaction since when the older rows of
+/// that view have been unchanged, without involving the leader's replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViewNote {
-    version: u64,
-    published_by: Nanos,
+    /// Versions and times, both ascending. The older samples let a long transaction read old rows without validation.
+    samples: [(u64, Nanos); 4],
     last_delete: u64,
+    margins: ClockMargins,
 }
 
 impl ViewNote {
-    /// Returns a time since which the row, or the key's absence, has been unchanged, unless it is too new.
-    pub fn unchanged_since(&self, row: Option<&Versioned>) -> Option<Nanos> {
-        let last_change = row.map_or(self.last_delete, |row| row.version);
-        (last_change <= self.version).then_some(self.published_by)
+    /// Returns a time on the leader's clock since which the row with this version, or the key's absence, has been
+    /// unchanged. Returns `None` if it is too new.
+    #[inline]
+    pub fn unchanged_since(&self, version: Option<u64>) -> Option<Nanos> {
+        let mut last_change = version.unwrap_or(self.last_delete);
+        if_planted!(Bug::NoteIgnoresDeletes if version.is_none() => last_change = 0);
+        let mut first_covering = self.samples.iter().position(|(version, _)| *version >= last_change)?;
+        if_planted!(Bug::NoteSampleTooOld if first_covering > 0 => first_covering -= 1);
+        Some(self.samples[first_covering].1)
+    }
+
+    /// Like [`ViewNote::unchanged_since`], but returns a duration up to `now` that holds on any other clock.
+    #[inline]
+    pub fn age_ns(&self, version: Option<u64>, now: Nanos) -> Option<Nanos> {
+        let elapsed = now.saturating_sub(self.unchanged_since(version)?);
+        if_planted!(Bug::ViewAgeWithoutMargin => return Some(elapsed));
+        Some(self.margins.min_elapsed_on_other_clocks(elapsed))
     }
 
     /// Whether this note covers more rows than the other one.
     pub fn supersedes(&self, other: Option<Self>) -> bool {
-        other.is_none_or(|other| self.version > other.version)
+        other.is_none_or(|other| self.newest_version() > other.newest_version())
+    }
+
+    fn newest_version(&self) -> u64 {
+        let [.., (version, _)] = self.samples;
+        version
     }
 }
 
@@ -65,9 +83,11 @@ impl History {
     }
 
     /// Returns the note for a view of the current state.
-    pub(super) fn note(&self, now: Nanos) -> Option<ViewNote> {
-        let &(version, published_by) = self.samples.iter().rfind(|(_, at)| at + NOTE_AGE_NS_MIN <= now)?;
-        Some(ViewNote { version, published_by, last_delete: self.last_delete })
+    pub(super) fn note(&self, now: Nanos, margins: ClockMargins) -> Option<ViewNote> {
+        let newest = self.samples.iter().rposition(|(_, at)| at + NOTE_AGE_NS_MIN <= now)?;
+        // The first sample is never dropped, so in a busy shard the second is the oldest that covers most rows.
+        let samples = [0, newest.min(1), newest.div_ceil(2), newest].map(|at| self.samples[at]);
+        Some(ViewNote { samples, last_delete: self.last_delete, margins })
     }
 
     /// Returns a time since which all these pages have been unchanged, if one is known.

@@ -268,8 +268,11 @@ fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Repli
     let decided_at = |page: &Page| locks.decisions.committed_at(&cx.system.locks, page.covered.borrowed());
     let since = pages.iter().filter_map(decided_at).fold(since, u64::max);
     let claimed = if reads.ticket.is_none() { pages.iter().position(is_claimed) } else { None };
+    let elapsed = cx.now.saturating_sub(since);
+    let mut age_ns = cx.raft.clock_margins().min_elapsed_on_other_clocks(elapsed);
+    if_planted!(Bug::NoDriftMargin if age_ns > 0 => age_ns = elapsed);
     Pages {
-        age_ns: cx.raft.min_elapsed_on_other_clocks(cx.now.saturating_sub(since)),
+        age_ns,
         highest_ticket: cx.outbox.contention.highest_ticket,
         claimed: claimed.map(|at| u8::try_from(at).expect("a request has at most 256 spans")),
         pages,

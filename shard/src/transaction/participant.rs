@@ -28,7 +28,7 @@ use crate::outbox::{Event, PageInFlight, Requester, TurnOutbox};
 use crate::pending_read::{PendingRead, ReadKind};
 use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
-use floe_raft::{Nanos, Term, if_planted};
+use floe_raft::{Nanos, Raft, if_planted};
 use std::sync::Weak;
 
 /// The part of a replica's transaction state that is not replicated.
@@ -60,12 +60,12 @@ impl Participant {
     }
 
     /// Returns the note for a view of the current state, if there is a history of this term and range epoch.
-    pub(crate) fn view_note(&self, now: Nanos, term: Term, range_epoch: u64) -> Option<ViewNote> {
+    pub(crate) fn view_note(&self, now: Nanos, raft: &Raft, range_epoch: u64) -> Option<ViewNote> {
         let leader = self.leader.as_ref()?;
-        if leader.term != term || leader.range_epoch != range_epoch {
+        if leader.term != raft.term() || leader.range_epoch != range_epoch {
             return None;
         }
-        leader.history.note(now)
+        leader.history.note(now, raft.clock_margins())
     }
 
     pub(crate) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut ReplicaContext<'_>) {

@@ -11,6 +11,7 @@ mod reading;
 mod restores;
 mod stuck_locks;
 mod unattended_backups;
+mod unlocked_reads;
 
 use crate::api::clients;
 use crate::fixture::{

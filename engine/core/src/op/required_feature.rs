@@ -112,6 +112,7 @@ mod tests {
             is_keys_only: false,
             begins_retry: false,
             accepts_decided: false,
+            accepts_unlocked: false,
         })))
     }
 

@@ -1,4 +1,4 @@
-//! A model of two shards with a manual clock, and a test of the requests that a transaction sends to them.
+//! A model of two shards with a manual clock, and tests of the requests that a transaction sends to them.
 
 use super::{Caller, RECHECKED_ROWS_MAX};
 use crate::op::{Op, Reply};
@@ -6,7 +6,7 @@ use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::{Position, RoutingTable};
 use crate::routing::slot::{Slot, Wait};
 use floe_raft::Nanos;
-use floe_shard::transaction::{Page, Pages};
+use floe_shard::transaction::{Page, Pages, Token};
 use floe_shard::{LeaderReply, LeaderRequest, NodeId, QueryResult, ShardId, pre_split};
 use parking_lot::Mutex;
 use std::pin::pin;
@@ -19,6 +19,8 @@ const SECOND: Nanos = 1_000 * MS;
 pub(super) struct EmptyShards {
     table: RoutingTable,
     now: Mutex<Nanos>,
+    /// The age with which a view serves the reads that accept it, or `None` if all reads take a lock.
+    view_age_ns: Mutex<Option<Nanos>>,
     pub(super) received: Mutex<Vec<ReceivedRequest>>,
 }
 
@@ -32,8 +34,34 @@ pub(super) struct ReceivedRequest {
 impl EmptyShards {
     pub(super) fn new() -> Arc<Self> {
         let table = RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1));
-        Arc::new(Self { table, now: Mutex::new(SECOND), received: Mutex::default() })
+        Arc::new(Self {
+            table,
+            now: Mutex::new(SECOND),
+            view_age_ns: Mutex::default(),
+            received: Mutex::default(),
+        })
     }
+
+    fn caller(self: &Arc<Self>) -> Caller {
+        Caller { port: self.clone(), timeout_ns: SECOND, once: None, rechecked_rows_max: RECHECKED_ROWS_MAX }
+    }
+
+    /// Takes the requests so far, and describes each by its kind.
+    fn take_kinds(&self) -> Vec<&'static str> {
+        let kind_of = |received: ReceivedRequest| match received.request {
+            LeaderRequest::ReadMany(reads) if reads.accepts_unlocked => "unlocked read",
+            LeaderRequest::ReadMany(_) => "locked read",
+            LeaderRequest::Release { .. } => "release",
+            _ => "other",
+        };
+        self.received.lock().drain(..).map(kind_of).collect()
+    }
+}
+
+/// A lock's token. Only leaders construct one, so this is decoded.
+fn some_lock() -> Token {
+    let bytes = rkyv::to_bytes::<rkyv::rancor::Error>(&(1_u64, 1_u64)).unwrap();
+    rkyv::from_bytes::<Token, rkyv::rancor::Error>(&bytes).unwrap()
 }
 
 pub(super) fn ready(reply: Reply) -> Wait {
@@ -80,7 +108,13 @@ impl Port for EmptyShards {
         });
         let reply = match &*request {
             LeaderRequest::ReadMany(reads) => {
-                let page = Page::new(reads.spans[0].0.clone(), false, QueryResult::Value(None));
+                let mut page = Page::new(reads.spans[0].0.clone(), false, QueryResult::Value(None));
+                if reads.accepts_unlocked
+                    && let Some(age_ns) = *self.view_age_ns.lock()
+                {
+                    return ready(Reply::unlocked_pages(vec![page], age_ns));
+                }
+                page.lock = some_lock();
                 LeaderReply::Pages(Pages { age_ns: Nanos::MAX, ..Pages::without_age(vec![page]) })
             }
             LeaderRequest::Claim(_) => LeaderReply::ClaimGranted { highest_ticket: 0 },
@@ -95,9 +129,7 @@ impl Port for EmptyShards {
 #[test]
 fn active_transaction_renews_its_lock_in_a_shard_that_it_no_longer_reads() {
     let port = EmptyShards::new();
-    let caller =
-        Caller { port: port.clone(), timeout_ns: SECOND, once: None, rechecked_rows_max: RECHECKED_ROWS_MAX };
-    let tx = caller.begin();
+    let tx = port.caller().begin();
     finish(tx.get("a")).unwrap();
     for second in 0..60 {
         *port.now.lock() += SECOND;
@@ -112,4 +144,39 @@ fn active_transaction_renews_its_lock_in_a_shard_that_it_no_longer_reads() {
     let times = Vec::from_iter(of_first_shard.map(|request| request.at).chain([port.now()]));
     assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 10 * SECOND), "renewed too rarely: {times:?}");
     assert!(times.len() < 12, "renewed too often: {times:?}");
+}
+
+#[test]
+fn unlocked_reads_of_old_rows_are_neither_validated_nor_renewed_nor_released() {
+    let port = EmptyShards::new();
+    *port.view_age_ns.lock() = Some(60 * SECOND);
+    let tx = port.caller().begin();
+    finish(tx.get("a")).unwrap();
+    *port.now.lock() += 20 * SECOND;
+    finish(tx.get_many([[0xF0]])).unwrap();
+    finish(tx.commit()).unwrap();
+    assert_eq!(port.take_kinds(), ["unlocked read"; 2]);
+}
+
+#[test]
+fn unlocked_reads_are_repeated_once_and_later_reads_take_locks() {
+    let port = EmptyShards::new();
+    *port.view_age_ns.lock() = Some(100 * MS);
+    let tx = port.caller().begin();
+    finish(tx.get("a")).unwrap();
+    *port.now.lock() += SECOND;
+    finish(tx.get([0xF0])).unwrap();
+    assert_eq!(port.take_kinds(), ["unlocked read", "unlocked read", "locked read", "locked read"]);
+    finish(tx.get("b")).unwrap();
+    drop(tx);
+    assert_eq!(port.take_kinds(), ["locked read", "release", "release"]);
+}
+
+#[test]
+fn reads_with_a_ticket_take_locks() {
+    let port = EmptyShards::new();
+    let tx = port.caller().begin();
+    finish(tx.get_for_update("a")).unwrap();
+    finish(tx.get("b")).unwrap();
+    assert_eq!(port.take_kinds(), ["locked read"; 2]);
 }

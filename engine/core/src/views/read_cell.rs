@@ -137,7 +137,6 @@ pub struct Open {
     state: StateView,
     /// The index of the last entry that the view includes.
     applied: Index,
-    /// Tells a transaction how old the view's rows are.
     note: Option<ViewNote>,
     /// The latest local time at which the view is known to have been current, or 0 if that is unknown.
     fresh_at: AtomicU64,
@@ -220,9 +219,10 @@ impl ReadCells {
         let route = self.routing_table.map().locate(key)?.route();
         let open = self.peek(route.shard, Consistency::Linearizable)?;
         let open = open.as_ref()?;
-        let note = open.note?;
+        let note = open.note()?;
         let row = open.view_with(route.range_epoch, key, Consistency::Linearizable, clock())?.get_now(key)?;
-        Some(DatedRow { unchanged_since: note.unchanged_since(row.as_ref())?, row })
+        let unchanged_since = note.unchanged_since(row.as_ref().map(|row| row.version))?;
+        Some(DatedRow { row, unchanged_since })
     }
 
     /// Reads a page of a scan if that needs no waiting. `None` means that the read must be sent as a request.
@@ -444,6 +444,12 @@ impl Open {
     #[inline]
     pub fn prefetch(&self, key: &[u8], depth: u8) {
         self.state.view.prefetch(key, depth);
+    }
+
+    /// Tells a transaction how old the view's rows are. There is a note only if transactions have read the shard.
+    #[inline]
+    pub fn note(&self) -> Option<&ViewNote> {
+        self.note.as_ref()
     }
 
     /// Whether the view may be read with this consistency. `now` must have been read after the view was loaded.

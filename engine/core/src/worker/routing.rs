@@ -21,7 +21,7 @@ mod responses;
 
 use self::replica_locations::ReplicaLocations;
 use self::requests::{Origin, Pending, RequestState, Requests};
-use self::responses::{prepare_local_response, reject_mismatched_response};
+use self::responses::{prepare_local_response, reject_mismatched_response, respond_from_view};
 use super::admission::command_gate::CommandGate;
 use super::admission::request_limits;
 use super::admission::write_throttle::WriteThrottle;
@@ -160,6 +160,12 @@ impl Router {
     ) {
         if let Some(refusal) = self.rejection_reason(origin, deadline, &op, cx) {
             return self.deliver(origin, op.class(), Reply::Refused(refusal), cx);
+        }
+        // A request of this node has already tried the view, on its caller's thread or in the gateway.
+        if let Origin::Peer(peer, _) = origin
+            && let Some(reply) = respond_from_view(peer, &op, cx)
+        {
+            return self.deliver(origin, op.class(), reply, cx);
         }
 
         let place = RequestState::Parked;

@@ -7,10 +7,11 @@ use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
 use bytes::Bytes;
 use floe_core::op::{Op, OpClass, Reply};
-use floe_core::protocol::codec::{PlainAnswer, PlainRequest};
+use floe_core::protocol::codec::{PlainAnswer, PlainRequest, UnlockedGet};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
+use floe_shard::transaction::SmallBytes;
 use floe_shard::{Consistency, Refusal, ShardId};
 use std::sync::Arc;
 
@@ -94,6 +95,12 @@ impl Call {
     pub(super) fn is_matching_success(&self, answer: &PlainAnswer) -> bool {
         let Self::Plain(call) = self else { return false };
         matches!(call.request, PlainRequest::Get { .. }) == matches!(answer, PlainAnswer::Value(_))
+    }
+
+    /// The key, if this is a transaction's get whose response may be a short row, which does not repeat the key.
+    pub(super) fn unlocked_key(&self) -> Option<SmallBytes> {
+        let Self::Op(op, _) = self else { return None };
+        UnlockedGet::of(op).map(|(_, key)| key.clone())
     }
 
     /// Completes the call with a response. A plain call with an outdated route is handed back for rerouting, and

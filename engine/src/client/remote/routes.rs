@@ -25,7 +25,7 @@ use bytes::Bytes;
 use floe_core::compat::{texts, v5};
 use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::{OpClass, Reply};
-use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
+use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, UnlockedGet, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
 use floe_core::protocol::ops::{Message, check_protocol};
@@ -232,6 +232,17 @@ impl RequestTable {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
                 Call::Op(op, _)
+                    if link.protocol.has(Feature::UnlockedGets)
+                        && let Some((get, key)) = UnlockedGet::of(op) =>
+                {
+                    if out.plain.is_empty() {
+                        out.plain.reserve(count, size_of::<u128>() + key.len());
+                    }
+                    if !out.plain.unlocked_get(id, remaining_ns, get, key) {
+                        out.push(Message::of_op(id, origin, remaining_ns, op));
+                    }
+                }
+                Call::Op(op, _)
                     if !link.protocol.has(Feature::ExtendedCoordination)
                         && op.class() == OpClass::Coordination =>
                 {
@@ -370,6 +381,11 @@ impl RequestTable {
                         self.spare_buffers.give_back(call.payload);
                         done.push(CallResult::Succeeded(call.block, call.place, answer));
                     }
+                }
+                ClientMessage::UnlockedAnswer { id, row, age_ns } => {
+                    let key = self.requests.get(id).and_then(|pending| pending.call.unlocked_key());
+                    let reply = key.map_or(Reply::MISMATCHED, |key| Reply::unlocked_row(key, row, age_ns));
+                    done.extend(self.on_answer(link_id, id, reply));
                 }
                 other => {
                     done.extend(other.into_message().and_then(|message| self.on_message(link_id, message)))

@@ -17,14 +17,17 @@ use floe_shard::NodeId;
 use std::sync::Arc;
 
 impl ClientContext {
-    /// Handles a control frame whose size is `bytes`.
-    pub(super) fn on_control(&mut self, message: ControlMessage, bytes: usize) -> Result<(), SessionError> {
+    /// Handles a control frame whose size is `bytes`, during a turn that started at `began`.
+    pub(super) fn on_control(
+        &mut self,
+        message: ControlMessage,
+        bytes: usize,
+        began: Nanos,
+    ) -> Result<(), SessionError> {
         let (id, remaining_ns, request) = match message {
             ControlMessage::Request { id, remaining_ns, request } => (id, remaining_ns, request),
             ControlMessage::Lookup(lookup) => return self.on_lookup(lookup),
-            ControlMessage::Transactions(messages) => {
-                return messages.into_iter().try_for_each(|message| self.on_transaction(message));
-            }
+            ControlMessage::Transactions(messages) => return self.on_transactions(messages, began),
             ControlMessage::Reply(..)
             | ControlMessage::Listing(_)
             | ControlMessage::Farewell
@@ -43,12 +46,27 @@ impl ClientContext {
         Ok(())
     }
 
-    fn on_transaction(&mut self, message: TransactionMessage) -> Result<(), SessionError> {
-        let TransactionMessage::Request(id, remaining_ns, request) = message else {
-            return Err(SessionError::TransactionReply);
-        };
-        self.on_op(id, request.into(), clock::now() + remaining_ns.min(REMAINING_MAX_NS));
-        Ok(())
+    /// Posts the requests of transactions, and then serves those reads that may need no lock.
+    fn on_transactions(
+        &mut self,
+        messages: Vec<TransactionMessage>,
+        began: Nanos,
+    ) -> Result<(), SessionError> {
+        let now = clock::now();
+        let mut reads = Vec::new();
+        for message in messages {
+            let TransactionMessage::Request(id, remaining_ns, request) = message else {
+                return Err(SessionError::TransactionReply);
+            };
+            let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
+            let Some(admitted) = self.admit_or_reject(id, request.into(), deadline) else { continue };
+            if admitted.request.as_unlocked_read().is_some() {
+                reads.push(admitted);
+            } else {
+                self.gateway.post(&self.session, admitted);
+            }
+        }
+        self.gateway.read_unlocked(&self.session, reads.into_iter(), began)
     }
 
     /// Checks the client's permissions, and then replies immediately or passes the request to a checker thread or

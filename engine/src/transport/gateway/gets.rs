@@ -9,6 +9,10 @@
 //! Gets for the same shard share one view and one clock reading. This is linearizable because every request in a
 //! frame was issued before the frame was read, so a view that is current at any later moment is valid for all of
 //! them.
+//!
+//! A transaction's get is served in the same way if its row is old, and otherwise goes to the leader's replica for a
+//! lock (`views/unlocked_reads.rs` in `floe-core`). A read of several keys arrives in a control frame, and has the
+//! same time limit.
 
 use super::requests::{AdmittedRequest, PlainOp};
 use super::{ClientContext, Gateway};
@@ -18,6 +22,7 @@ use bytes::Bytes;
 use floe_core::features::ProtocolVersion;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::views::read_cell::{Open, ReadCells};
+use floe_core::views::unlocked_reads;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
@@ -44,6 +49,20 @@ struct LoadedView {
     shard: ShardId,
     open: Arc<Open>,
     at: Nanos,
+}
+
+impl LoadedView {
+    /// Adds the result of a get to `hits`. Returns false if the view cannot serve it.
+    #[inline]
+    fn read(&self, get: &PlainOp, key: &[u8], hits: &mut Hits) -> bool {
+        let (_, range_epoch, consistency) = target(get);
+        let Some(view) = self.open.view_with(range_epoch, key, consistency, self.at) else { return false };
+        if get.unlocked.is_none() {
+            return hits.read(get.ticket, view, key);
+        }
+        let Some(note) = self.open.note() else { return false };
+        hits.read_unlocked(get.ticket, view, key, |version| note.age_ns(version, self.at))
+    }
 }
 
 /// A direct-mapped cache of the views that a frame's gets have used.
@@ -92,15 +111,10 @@ impl Gets {
         {
             self.prefetch(&mut views, &mut clock);
             for get in self.left.by_ref().take(GETS_PER_GROUP) {
-                let (shard, range_epoch, consistency) = target(&get);
+                let (shard, _, consistency) = target(&get);
                 let key = &self.body[get.payload.clone()];
-                let view = match views.load(shard, consistency, &mut clock) {
-                    Some(loaded) if now < get.deadline => {
-                        loaded.open.view_with(range_epoch, key, consistency, loaded.at)
-                    }
-                    _ => None,
-                };
-                if view.is_some_and(|view| hits.read(get.ticket, view, key)) {
+                let loaded = views.load(shard, consistency, &mut clock);
+                if now < get.deadline && loaded.is_some_and(|loaded| loaded.read(&get, key, &mut hits)) {
                     cells.served.count(consistency);
                 } else {
                     let key = self.body.slice(get.payload.clone());
@@ -162,20 +176,59 @@ impl Gateway {
         protocol: ProtocolVersion,
         began: Nanos,
     ) -> Result<(), SessionError> {
-        let post = |PlainOp { ticket, deadline, request, .. }, key| {
-            self.post(
-                session,
-                AdmittedRequest { ticket, request: request.with(key).into(), deadline, protocol },
-            );
+        let post = |PlainOp { ticket, deadline, request, unlocked, .. }, key: Bytes| {
+            let request = match unlocked {
+                Some(get) => get.with(key.into()),
+                None => request.with(key).into(),
+            };
+            self.post(session, AdmittedRequest { ticket, request, deadline, protocol });
         };
-        session.finish_gets(&gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
+        session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }
+        self.continue_on_helper(session, move |gateway, session| {
+            gateway.read(session, gets, protocol, clock::now())
+        })
+    }
+
+    /// Like [`Gateway::read`], for the reads of transactions that have arrived in a control frame.
+    pub(super) fn read_unlocked(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        mut reads: std::vec::IntoIter<AdmittedRequest>,
+        began: Nanos,
+    ) -> Result<(), SessionError> {
+        let cells = &self.shared.cells;
+        while reads.len() > 0
+            && clock::now() < began + TURN_NS
+            && let Some(read) = reads.next()
+        {
+            if let Some((reply, key_count)) = unlocked_reads::serve(cells, &read.request, clock::now) {
+                cells.served.count_keys(key_count);
+                session.finish(read.ticket, reply);
+            } else {
+                self.post(session, read);
+            }
+        }
+        if reads.len() == 0 || session.is_closed() {
+            return Ok(());
+        }
+        self.continue_on_helper(session, move |gateway, session| {
+            gateway.read_unlocked(session, reads, clock::now())
+        })
+    }
+
+    /// Runs `read` on a helper thread, and then sends its responses.
+    fn continue_on_helper(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        read: impl FnOnce(&Arc<Self>, &Arc<Session>) -> Result<(), SessionError> + Send + 'static,
+    ) -> Result<(), SessionError> {
         let gateway = Arc::clone(self);
         let session = Arc::clone(session);
         self.helpers
-            .run(move || match gateway.read(&session, gets, protocol, clock::now()) {
+            .run(move || match read(&gateway, &session) {
                 Ok(()) => session.send(),
                 Err(_) => session.close(),
             })
@@ -201,6 +254,7 @@ mod tests {
                 consistency: Consistency::ANY_AGE,
             },
             payload: at..at + 1,
+            unlocked: None,
         };
         let left = Vec::from_iter(all.iter().enumerate().map(get)).into_iter();
         Gets { left, body: all.iter().map(|(key, ..)| *key).collect() }

@@ -13,7 +13,7 @@ use crate::session::{Session, SessionError, Ticket};
 use floe_core::compat::v5;
 use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::{HolderRequest, Op, OpClass, Reply};
-use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
+use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, UnlockedGet, encode_info};
 use floe_core::protocol::transaction::{NODES_ONLY_REASON, reject_internal_step};
 use floe_core::routing::port::BACKGROUND_TIMEOUT_NS;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
@@ -50,6 +50,8 @@ pub(super) struct PlainOp {
     pub(super) request: PlainRequest,
     /// The position of its key or command in the frame's body.
     pub(super) payload: Range<usize>,
+    /// Set if it is a transaction's get.
+    pub(super) unlocked: Option<UnlockedGet>,
 }
 
 /// Whether a get or a write may take the fast path. A step must not, because it needs the checks of
@@ -82,7 +84,7 @@ impl ClientContext {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch, began),
             Frame::Info(question) => self.on_question(question),
-            Frame::Control(message, bytes) => self.on_control(*message, bytes),
+            Frame::Control(message, bytes) => self.on_control(*message, bytes, began),
         }
     }
 
@@ -148,9 +150,22 @@ impl ClientContext {
                     let deadline = deadline_of(remaining_ns);
                     let all = if is_get { &mut gets } else { &mut writes };
                     all.reserve(count - all.len());
-                    all.push(PlainOp { ticket, deadline, request, payload });
+                    all.push(PlainOp { ticket, deadline, request, payload, unlocked: None });
                     continue;
                 }
+                ClientMessage::UnlockedGet { id, remaining_ns, get, key } => {
+                    let request = get.as_plain();
+                    if let Err(refusal) = self.check_plain(request, &body[key.clone()]) {
+                        self.session.refuse(id, OpClass::Coordination, refusal);
+                        continue;
+                    }
+                    let ticket = Ticket::of_unlocked_get(id, &body[key.clone()]);
+                    let deadline = deadline_of(remaining_ns);
+                    gets.reserve(count - gets.len());
+                    gets.push(PlainOp { ticket, deadline, request, payload: key, unlocked: Some(get) });
+                    continue;
+                }
+                ClientMessage::UnlockedAnswer { .. } => return Err(SessionError::Answer),
                 ClientMessage::Request { id, remaining_ns, request, payload } => {
                     (id, remaining_ns, request.with(body.slice(payload)))
                 }
@@ -173,19 +188,19 @@ impl ClientContext {
         self.serve_gets(gets, body, began)
     }
 
-    /// Admits and posts a single op.
-    pub(super) fn on_op(&mut self, id: u64, op: Op, deadline: Nanos) {
+    /// Admits a single op, or sends its rejection.
+    pub(super) fn admit_or_reject(&mut self, id: u64, op: Op, deadline: Nanos) -> Option<AdmittedRequest> {
         let class = op.class();
-        match self.admit(id, op, deadline) {
-            Ok(admitted) => self.gateway.post(&self.session, admitted),
-            Err(refusal) => self.session.refuse(id, class, refusal),
-        }
+        self.admit(id, op, deadline).map_err(|refusal| self.session.refuse(id, class, refusal)).ok()
     }
 
     /// Handles one request of a batch frame. Older clients also send their control requests this way.
     fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
         let Some(control) = v5::decode_request(&request) else {
-            return self.on_op(id, request.into(), deadline);
+            if let Some(admitted) = self.admit_or_reject(id, request.into(), deadline) {
+                self.gateway.post(&self.session, admitted);
+            }
+            return;
         };
         let session = Arc::clone(&self.session);
         match (session.begin_control(id, request.size()), control) {

@@ -95,12 +95,53 @@ fn view_note_covers_only_rows_and_deletes_older_than_50_ms() {
     let covered_by_note = |leader: &Leader| {
         let view = leader.multi.view(SHARD).unwrap().view;
         let note = leader.multi.view_note(SHARD).unwrap();
-        ["old", "new", "absent"]
-            .map(|key| note.unchanged_since(view.get(key.as_bytes()).unwrap().as_ref()).is_some())
+        let version_of = |key: &str| view.get(key.as_bytes()).unwrap().map(|row| row.version);
+        ["old", "new", "absent"].map(|key| note.unchanged_since(version_of(key)).is_some())
     };
     leader.call(write(encode(WriteBatch::new().put("new", "").delete("absent"), 1).unwrap()));
     leader.run_for(40 * MS);
     assert_eq!(covered_by_note(&leader), [true, false, false]);
     leader.run_for(20 * MS);
     assert_eq!(covered_by_note(&leader), [true; 3]);
+}
+
+#[test]
+fn view_note_gives_older_rows_a_higher_age_but_stays_below_the_true_one() {
+    let mut leader = Leader::with_shortcuts();
+    let keys = ["a", "b", "c", "d"];
+    let written_at = keys.map(|key| {
+        let began = leader.now;
+        leader.call(put(key, ""));
+        leader.get(key, true);
+        leader.run_for(SECOND / 2);
+        began
+    });
+    let view = leader.multi.view(SHARD).unwrap().view;
+    let note = leader.multi.view_note(SHARD).unwrap();
+    for (key, written_at) in keys.into_iter().zip(written_at) {
+        let version = view.get(key.as_bytes()).unwrap().map(|row| row.version);
+        let age_ns = note.age_ns(version, leader.now).unwrap();
+        // The default margins are a drift of 1 % and a slack of 1 ms.
+        let limit_ns = (leader.now - written_at) / 100 * 99 - MS;
+        assert!((limit_ns - 100 * MS..=limit_ns).contains(&age_ns), "{key}: {age_ns} of {limit_ns} ns");
+    }
+}
+
+#[test]
+fn release_0_5_neither_sets_nor_forwards_the_flag_for_unlocked_reads() {
+    #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+    struct OldReads {
+        reader: Option<u128>,
+        ticket: Option<Ticket>,
+        spans: Vec<(Span, Access)>,
+        limit: u32,
+        flags: [bool; 4],
+    }
+    use rkyv::rancor::Error;
+
+    let spans = vec![(Span::Key("a".into()), Access::Read)];
+    let locked = Reads { reader: Some(1), spans, accepts_decided: true, ..Reads::default() };
+    let sent = rkyv::to_bytes::<Error>(&Reads { accepts_unlocked: true, ..locked.clone() }).unwrap();
+    let forwarded = rkyv::to_bytes::<Error>(&rkyv::from_bytes::<OldReads, Error>(&sent).unwrap()).unwrap();
+    assert_eq!(rkyv::from_bytes::<Reads, Error>(&forwarded).unwrap(), locked);
 }

@@ -182,6 +182,14 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
     };
     copy("a/1", "b/1").unwrap();
     assert_denied(copy("c/1", "b/1"), "`read` on key \"c/1\"");
+    // A view has the denied rows as well, once it serves the permitted ones.
+    crate::fixture::await_that("a view serves the transaction", || {
+        let before = engine.metrics().view_reads;
+        client.begin().get_many_blocking(["a/1", "a/2"]).unwrap();
+        engine.metrics().view_reads > before
+    });
+    assert_denied(client.begin().get_blocking("c/1"), "`read` on key \"c/1\"");
+    assert_denied(client.begin().get_many_blocking(["b/2", "c/1"]), "`read` on key \"c/1\"");
     assert_denied(copy("b/1", "a/1"), "`write` on key \"a/1\"");
     assert_denied(
         client.write_across_blocking(WriteBatch::new().if_absent("c/1").put("b/1", "")),

@@ -4,16 +4,21 @@
 //! On the wire they are short rows of 24 bytes, or ordinary rows of 120 bytes for a receiver before protocol 8 and for
 //! a request whose numbers are too large. In memory they take a third of the space of a
 //! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no separate allocation.
+//!
+//! From protocol 9 on, a transaction's get of one key is a short row too, and so is a response without a lock. Any
+//! other response to it comes in a control frame, like those to the transaction's other requests.
 
 use super::archive::frame_head;
 use super::encode::wire_consistency;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
 use crate::features::{Feature, ProtocolVersion};
+use crate::op::Op;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::ShardId;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
+use floe_shard::transaction::{Access, Reads, SmallBytes, Span};
+use floe_shard::{LeaderRequest, Route, ShardId};
 
 /// A frame is closed once it reaches this size.
 const FRAME_BYTES: usize = 1 << 20;
@@ -51,6 +56,44 @@ impl PlainRequest {
     /// The [`Request::size`] of a plain request with this payload.
     pub fn size(payload: &[u8]) -> usize {
         size_of::<Request>() + payload.len()
+    }
+}
+
+/// A transaction's get that a view may serve without a lock, apart from its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnlockedGet {
+    pub route: Route,
+    /// The reader's id in little-endian order. It is needed if the get takes a lock after all.
+    pub(super) reader: [u8; 16],
+    pub(super) accepts_decided: bool,
+}
+
+impl UnlockedGet {
+    /// Returns the get and its key, if the op is such a get.
+    #[inline]
+    pub fn of(op: &Op) -> Option<(Self, &SmallBytes)> {
+        let (route, reads) = op.as_unlocked_read()?;
+        let [(Span::Key(key), _)] = &reads.spans[..] else { return None };
+        let reader = reads.reader?.to_le_bytes();
+        Some((Self { route, reader, accepts_decided: reads.accepts_decided }, key))
+    }
+
+    /// Combines the get with its key.
+    pub fn with(self, key: SmallBytes) -> Op {
+        let reads = Reads {
+            reader: Some(u128::from_le_bytes(self.reader)),
+            spans: vec![(Span::Key(key), Access::Read)],
+            accepts_decided: self.accepts_decided,
+            accepts_unlocked: true,
+            ..Reads::default()
+        };
+        Op::Leader(self.route, LeaderRequest::ReadMany(reads.into()).into())
+    }
+
+    /// The plain get that reads the same view and needs the same permission.
+    pub fn as_plain(self) -> PlainRequest {
+        let Route { shard, range_epoch } = self.route;
+        PlainRequest::Get { shard, range_epoch, consistency: Consistency::Linearizable }
     }
 }
 
@@ -125,12 +168,7 @@ impl PlainFrames {
         if self.may_shorten
             && let Some(row) = short_request(id, remaining_ns, request, payload)
         {
-            match self.rows.last_mut() {
-                Some(WireMessage::ShortRequests(run)) => run.push(row),
-                _ => self.begin_run(WireMessage::ShortRequests, row),
-            }
-            self.short_rows += 1;
-            return self.end_message(payload);
+            return self.push_short_request(row, payload);
         }
         let request = match request {
             PlainRequest::Get { shard, range_epoch, consistency } => {
@@ -139,6 +177,31 @@ impl PlainFrames {
             PlainRequest::Write { shard } => WireRequest::Write { shard: shard.0 },
         };
         self.push_full(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
+    }
+
+    /// Adds a transaction's get for a receiver with [`Feature::UnlockedGets`]. Returns false, and adds nothing, if it
+    /// does not fit a short row.
+    pub fn unlocked_get(&mut self, id: u64, remaining_ns: Nanos, get: UnlockedGet, key: &[u8]) -> bool {
+        if key.len() >= COPY_BYTES_MAX {
+            return false;
+        }
+        let Some(row) = short_request(id, remaining_ns, get.as_plain(), key) else { return false };
+        let kind = ShortRequestKind::UnlockedGet { accepts_decided: get.accepts_decided };
+        self.payloads.extend_from_slice(&get.reader);
+        self.push_short_request(ShortRequest { kind, ..row }, key);
+        true
+    }
+
+    /// Adds the response to a transaction's get that a view has served.
+    pub fn unlocked_value(&mut self, id: u64, found: Option<(u64, &[u8])>, age_ns: Nanos) {
+        let (version, value) = found.unwrap_or_default();
+        // A lower age is always safe.
+        let age_us = u32::try_from(age_ns / 1_000).unwrap_or(u32::MAX);
+        let kind = match found {
+            Some(_) => ShortAnswerKind::UnlockedValue { len: value.len() as u16, age_us },
+            None => ShortAnswerKind::UnlockedNoValue { age_us },
+        };
+        self.push_short_answer(ShortAnswer { id, version, kind }, value);
     }
 
     /// Adds the response to a write.
@@ -160,6 +223,16 @@ impl PlainFrames {
         }
         let answer = found.map_or(WireAnswer::NoValue, |(version, _)| WireAnswer::Value { version });
         self.push_full(WireMessage::Answer { id, answer }, found.map(|(_, value)| value));
+    }
+
+    #[inline]
+    fn push_short_request(&mut self, row: ShortRequest, payload: &[u8]) {
+        match self.rows.last_mut() {
+            Some(WireMessage::ShortRequests(run)) => run.push(row),
+            _ => self.begin_run(WireMessage::ShortRequests, row),
+        }
+        self.short_rows += 1;
+        self.end_message(payload);
     }
 
     #[inline]

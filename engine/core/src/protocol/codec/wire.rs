@@ -152,6 +152,10 @@ pub(super) enum ShortRequestKind {
     LinearizableGet,
     LinearizableLocalGet,
     AnyAgeGet,
+    /// A transaction's get, from protocol 9 on. The 16 bytes of its reader's id precede the key.
+    UnlockedGet {
+        accepts_decided: bool,
+    },
 }
 
 /// A compact row for the response to a successful get or write, from protocol 8 on.
@@ -167,7 +171,17 @@ pub(super) struct ShortAnswer {
 pub(super) enum ShortAnswerKind {
     Written,
     NoValue,
-    Value { len: u16 },
+    Value {
+        len: u16,
+    },
+    /// This and the next variant answer an `UnlockedGet`. The age is rounded down to microseconds.
+    UnlockedNoValue {
+        age_us: u32,
+    },
+    UnlockedValue {
+        len: u16,
+        age_us: u32,
+    },
 }
 
 /// A compact row for an append or an acknowledgement whose numbers are small, from protocol 7 on. With thousands of

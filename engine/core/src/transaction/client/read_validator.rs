@@ -28,8 +28,9 @@
 //! The round starts at 108 and asks the leaders of `a` and `b`. If both locks are intact, all three reads were
 //! valid from 105 to 106, and `c` is returned. If either is gone, its key is read again (`reread.rs`).
 //!
-//! A read from a published view takes no lock, so no round can extend it. It is used only if it needs no round, and is
-//! repeated at the leader if a later read does.
+//! A read from a published view takes no lock, so neither a round nor a later read can extend it. All such reads share
+//! one interval, and a round that needs more than that repeats them at their leaders. A view in this process is used
+//! only if its read needs no round.
 //!
 //! A read's start is never compared with its own end, because every read was valid when the leader executed it.
 //! Only durations cross the network, so clocks do not need to be synchronized. The leader shortens each age by the
@@ -90,6 +91,7 @@ pub(super) struct ReadValidator {
     settled_before: Nanos,
     last_tick: Nanos,
     next_renewal_check: Nanos,
+    has_needed_round: bool,
 }
 
 impl ReadValidator {
@@ -99,14 +101,18 @@ impl ReadValidator {
         self.last_tick
     }
 
-    /// Records the response to a read. Takes time linear in the number of locks.
+    /// Whether any validation round has begun.
+    pub(super) fn has_needed_round(&self) -> bool {
+        self.has_needed_round
+    }
+
+    /// Records the response to a read, which has a lock or [`UNLOCKED`]. Takes time linear in the number of locks.
     pub(super) fn add(&mut self, id: LockId, first: &Span, sent_at: Nanos, age_ns: Nanos, now: Nanos) {
         let responded_at = self.tick(now);
         debug_assert!(
             sent_at < responded_at,
             "a response at {responded_at} precedes its request at {sent_at}"
         );
-        debug_assert_ne!(id, UNLOCKED, "a leader's response must name a real lock");
         // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
         // each bound.
         let mut from = responded_at.saturating_sub(age_ns);
@@ -120,7 +126,8 @@ impl ReadValidator {
             other.needed_until = other.needed_until.max(from);
         }
 
-        let at = self.locks.binary_search_by_key(&id, |(id, _)| *id).unwrap_or_else(|at| {
+        let found = self.locks.binary_search_by_key(&id, |(id, _)| *id);
+        let at = found.unwrap_or_else(|at| {
             self.locks.insert(at, (id, LockValidity::new(first.clone())));
             at
         });
@@ -129,11 +136,16 @@ impl ReadValidator {
         own.renewed_at = responded_at;
         // If this request was sent after the previous response under the lock, the unchanged token proves that the
         // earlier reads were still valid, so this read validates them for free. If the two requests overlapped, the
-        // leader may have served them in either order, so keep the weaker bounds.
-        if own.responded_at < sent_at {
+        // leader may have served them in either order, so keep the weaker bounds. A response without a lock proves
+        // nothing about other reads, so the same applies to it.
+        let follows_others = own.responded_at < sent_at;
+        let mut confirms_others = follows_others && id != UNLOCKED;
+        if_planted!(Bug::UnlockedReadConfirmsEarlier if id == UNLOCKED => confirms_others = follows_others);
+        if found.is_err() || confirms_others {
             own.valid_until = until;
             own.needed_until = self.valid_from;
         } else {
+            if_planted!(Bug::LateUnlockedReadExtended if id == UNLOCKED => until = until.max(own.valid_until));
             own.valid_until = own.valid_until.min(until);
             own.needed_until = self.valid_from.max(from);
         }
@@ -145,9 +157,10 @@ impl ReadValidator {
         self.valid_from = self.valid_from.max(from);
     }
 
-    /// Records a read from a view that was loaded after `loaded_after`, and whose row has been unchanged since `from`.
-    /// Returns false, and records nothing, if an earlier read is not known to have been valid for that long.
-    pub(super) fn add_unlocked(&mut self, key: &Span, from: Nanos, loaded_after: Nanos) -> bool {
+    /// Records a read from a view in this process, which was loaded after `loaded_after`, and whose row has been
+    /// unchanged since `from`. Returns false, and records nothing, if an earlier read is not known to have been valid
+    /// for that long.
+    pub(super) fn add_local(&mut self, key: &Span, from: Nanos, loaded_after: Nanos) -> bool {
         if self.locks.iter().any(|(_, lock)| lock.valid_until <= from) {
             return false;
         }
@@ -197,6 +210,7 @@ impl ReadValidator {
     /// Starts a validation round. Returns its start time, and the sorted locks that it must find intact.
     pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
         let began = self.tick(now);
+        self.has_needed_round = true;
         for (_, lock) in &mut self.locks {
             lock.pending_valid_until = (lock.valid_until <= lock.needed_until).then_some(began);
         }
@@ -287,5 +301,27 @@ mod tests {
             let tick = validator.tick(0);
             assert_eq!(validator.is_settled(tick), is_settled);
         }
+    }
+
+    /// Whether responses without a lock need no round. Each is given as its request's time, its age and its own time.
+    fn are_settled(responses: &[(Nanos, Nanos, Nanos)]) -> bool {
+        let mut validator = ReadValidator::default();
+        for &(sent_at, age_ns, now) in responses {
+            validator.add(UNLOCKED, &Span::Key("a".into()), sent_at, age_ns, now);
+        }
+        let tick = validator.tick(0);
+        validator.is_settled(tick)
+    }
+
+    #[test]
+    fn unlocked_reads_need_a_validation_round_unless_their_intervals_overlap() {
+        assert!(are_settled(&[(100, 0, 110)]), "a single read is consistent with itself");
+        assert!(are_settled(&[(100, 50, 110), (120, 31, 130)]));
+        assert!(!are_settled(&[(100, 50, 110), (120, 30, 130)]), "the first may have changed at 100");
+        assert!(
+            !are_settled(&[(100, 50, 110), (120, 90, 130), (140, 45, 150)]),
+            "the second extends nothing"
+        );
+        assert!(!are_settled(&[(120, 25, 130), (100, 90, 140)]), "the late response is valid only until 100");
     }
 }

@@ -15,7 +15,8 @@
 //! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
 //!    `Validate` to the shard of `a` and `b`, and reads both again if that lock is gone.
 //!
-//! A key whose leader is in this process skips all that if its row has not changed recently (`get_from_view`).
+//! A key whose leader is in this process skips all that if its row has not changed recently (`get_from_view`). Another
+//! node may also serve such rows from a view, and then responds without a lock (`views/unlocked_reads.rs`).
 //!
 //! Batched gets and validation rounds run as separate tasks, because several futures wait for them and the
 //! application may drop any of those.
@@ -34,7 +35,7 @@ use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn, yield_now};
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
-use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
+use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span, Token};
 use floe_shard::{Descriptor, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -219,7 +220,7 @@ impl Reader {
         let loaded_after = port.now();
         let DatedRow { row, unchanged_since } = port.get_from_view(key)?;
         let mut page = Page::new(Span::Key(key.clone()), false, QueryResult::Value(row));
-        if !state.read_validator.add_unlocked(&page.covered, unchanged_since, loaded_after) {
+        if !state.read_validator.add_local(&page.covered, unchanged_since, loaded_after) {
             return None;
         }
         // The leader is in this process and supports claims, so a retry can queue instead of backing off.
@@ -350,6 +351,9 @@ impl Reader {
             reads.reader = Some(self.id);
             reads.ticket = state.queue_position.ticket_for(route);
         }
+        // A round has to repeat the reads that have no lock. After the first round, more are likely to follow.
+        reads.accepts_unlocked =
+            mode == ReadMode::Checked && reads.ticket.is_none() && !state.read_validator.has_needed_round();
         reads.begins_retry = std::mem::take(&mut state.queue_position.is_uncounted_retry);
         reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
             let access = if mode == ReadMode::ForUpdate {
@@ -404,8 +408,9 @@ impl Reader {
             return Some(pages);
         }
 
-        // All pages of one response were read from one state and under one lock.
-        let lock = (route, first.lock);
+        // All pages of one response were read from one state, and under one lock or from a view.
+        let is_unlocked = mode == ReadMode::Checked && first.lock == Token::NONE;
+        let lock = if is_unlocked { UNLOCKED } else { (route, first.lock) };
         if_planted!(Bug::RereadKeepsStart if mode == ReadMode::Reread => age_ns = Nanos::MAX);
         state.read_validator.add(lock, &first.covered, sent_at, age_ns, port.now());
         if let Some(page) = claimed.and_then(|at| pages.get(usize::from(at))) {

@@ -123,6 +123,11 @@ impl Connections {
         Ok(())
     }
 
+    /// The bytes that are queued for a peer, or reserved for its next frames.
+    pub(crate) fn backlog_bytes(&self, peer: CoreAddr) -> usize {
+        self.up.get(&peer).map_or(0, |connection| connection.queued_bytes + connection.reserved_bytes)
+    }
+
     /// Whether the peer needs a keepalive frame even if there is nothing to send.
     pub(crate) fn needs_keepalive(&self, peer: CoreAddr) -> bool {
         self.up

@@ -1,13 +1,34 @@
-//! What the router does to a response before it passes it on.
+//! What the router does to a response before it passes it on, and the responses that it takes from a view.
 
 use super::requests::{Origin, Pending};
 use crate::metrics::add;
 use crate::op::{Op, OpClass, Reply};
+use crate::views::unlocked_reads;
 use crate::worker::WorkerConfig;
 use crate::worker::context::Context;
 use floe_os::throttled;
 use floe_shard::CoreAddr;
 use floe_shard::request::{Refusal, UnknownReason};
+
+/// While a peer has this much waiting to be sent, its reads go to the replicas, which limit the bytes read per turn.
+const VIEW_BACKLOG_BYTES_MAX: usize = 4 << 20;
+
+/// Serves a transaction's read that a peer has forwarded from a published view, if that is possible.
+///
+/// The turn's time precedes loading the view, but that is safe here: only this core publishes the shard's views, and
+/// it has received the request before that time.
+#[inline]
+pub(super) fn respond_from_view(peer: CoreAddr, op: &Op, cx: &mut Context) -> Option<Reply> {
+    op.as_unlocked_read()?;
+    let is_own_shard = op.shard().core(cx.config.cores) == cx.config.me.core;
+    if !is_own_shard || cx.connections.backlog_bytes(peer) >= VIEW_BACKLOG_BYTES_MAX {
+        return None;
+    }
+    let (reply, key_count) = unlocked_reads::serve(&cx.config.cells, op, || cx.now)?;
+    cx.connections.reserve(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;
+    cx.config.cells.served.count_forwarded_keys(key_count);
+    Some(reply)
+}
 
 /// Prepares a response of the local replicas for sending. For a peer, space in the send queue is reserved first, so
 /// that a rejected page neither holds a view nor releases one.

@@ -5,9 +5,12 @@ use crate::client::remote::Remote;
 use crate::client::remote::call::PlainCall;
 use crate::mailbox::Rerouter;
 use crate::transport::{DialError, RefusalCode};
+use floe_core::op::Op;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::slot::Slot;
 use floe_shard::request::Consistency;
+use floe_shard::transaction::{Access, Reads, Span};
+use floe_shard::{LeaderRequest, Route};
 use std::sync::Weak;
 
 const SEC: Nanos = 1_000 * MS;
@@ -165,4 +168,39 @@ fn stale_read_prefers_a_near_replica_and_falls_back_to_the_leader() {
     );
     table.tick(102 * SEC);
     assert_eq!(states(&table)[2], SendState::Queued(0));
+}
+
+fn transaction_get() -> Call {
+    let spans = vec![(Span::Key("k".into()), Access::Read)];
+    let reads = Reads { reader: Some(1), spans, accepts_unlocked: true, ..Reads::default() };
+    let route = Route { shard: ShardId(1), range_epoch: 1 };
+    Call::Op(Box::new(Op::Leader(route, LeaderRequest::ReadMany(reads.into()).into())), Slot::new())
+}
+
+#[test]
+fn transaction_get_is_a_short_row_only_from_protocol_9() {
+    for (version, short_rows) in [(6, 0), (8, 0), (9, 1)] {
+        let mut table = RequestTable::default();
+        table.links.add_endpoint("1".into());
+        table.up(0, NodeId(1), ProtocolVersion(version));
+        table.start(transaction_get(), SEC);
+        let out = table.take_requests(0, 0);
+        assert_eq!((out.plain.len(), out.transactions.len()), (short_rows, 1 - short_rows), "{version}");
+    }
+}
+
+#[test]
+fn response_without_a_lock_completes_only_a_transaction_get() {
+    for (call, expected) in
+        [(transaction_get(), Reply::unlocked_row("k".into(), None, 7)), (boxed_op(WRITE), Reply::MISMATCHED)]
+    {
+        let mut table = table_with_sent(call);
+        let id = table.requests.ids_of(|_| true)[0];
+        let answer = || vec![ClientMessage::UnlockedAnswer { id, row: None, age_ns: 7 }];
+        assert!(table.on_answers(1, answer()).is_empty(), "it was not sent on that connection");
+        let CallResult::Answer(_, reply) = table.on_answers(0, answer()).remove(0) else {
+            panic!("no answer")
+        };
+        assert_eq!(*reply, expected);
+    }
 }

@@ -3,13 +3,13 @@
 
 use super::{Columns, Result, consistency_of, take};
 use crate::protocol::codec::CodecError;
-use crate::protocol::codec::plain::{PlainAnswer, PlainRequest};
+use crate::protocol::codec::plain::{PlainAnswer, PlainRequest, UnlockedGet};
 use crate::protocol::codec::wire::*;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::ShardId;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Consistency, Versioned};
+use floe_shard::{Route, ShardId};
 use std::ops::Range;
 
 /// A batch from or to a client. It should contain only requests or only responses, which the receiver must check.
@@ -35,14 +35,28 @@ pub enum ClientMessage {
         id: u64,
         answer: PlainAnswer,
     },
+    /// A transaction's get. `key` is a position in the body.
+    UnlockedGet {
+        id: u64,
+        remaining_ns: Nanos,
+        get: UnlockedGet,
+        key: Range<usize>,
+    },
+    /// The response to an `UnlockedGet` that a view has served.
+    UnlockedAnswer {
+        id: u64,
+        row: Option<Versioned>,
+        age_ns: Nanos,
+    },
     Other(Box<PeerMessage>),
 }
 
 impl ClientMessage {
-    /// Converts to a full message. Returns `None` for a plain request, whose payload is still in the body.
+    /// Converts to a full message. Returns `None` for a plain request, whose payload is still in the body, and for
+    /// the messages of transactions.
     pub fn into_message(self) -> Option<PeerMessage> {
         match self {
-            Self::Request { .. } => None,
+            Self::Request { .. } | Self::UnlockedGet { .. } | Self::UnlockedAnswer { .. } => None,
             Self::Answer { id, answer } => Some(PeerMessage::Answer { id, answer: answer.into() }),
             Self::Other(message) => Some(*message),
         }
@@ -88,21 +102,37 @@ impl Columns<'_> {
             return Err(CodecError::Inconsistent("a short request is for the meta shard"));
         }
         let range_epoch = row.range_epoch.to_native().into();
+        let id = row.id.to_native();
+        let remaining_ns = Nanos::from(row.remaining_us.to_native()) * 1_000;
+        let len = row.len.to_native().into();
         let get = |consistency| PlainRequest::Get { shard, range_epoch, consistency };
         let request = match row.kind {
             ArchivedShortRequestKind::Write => PlainRequest::Write { shard },
             ArchivedShortRequestKind::LinearizableGet => get(Consistency::Linearizable),
             ArchivedShortRequestKind::LinearizableLocalGet => get(Consistency::LinearizableLocal),
             ArchivedShortRequestKind::AnyAgeGet => get(Consistency::ANY_AGE),
+            ArchivedShortRequestKind::UnlockedGet { accepts_decided } => {
+                let mut reader = [0; 16];
+                let position = self.payload_range(reader.len())?;
+                reader.copy_from_slice(&self.body[position]);
+                let get = UnlockedGet { route: Route { shard, range_epoch }, reader, accepts_decided };
+                return Ok(ClientMessage::UnlockedGet {
+                    id,
+                    remaining_ns,
+                    get,
+                    key: self.payload_range(len)?,
+                });
+            }
         };
-        let remaining_ns = Nanos::from(row.remaining_us.to_native()) * 1_000;
-        let payload = self.payload_range(row.len.to_native().into())?;
-        Ok(ClientMessage::Request { id: row.id.to_native(), remaining_ns, request, payload })
+        Ok(ClientMessage::Request { id, remaining_ns, request, payload: self.payload_range(len)? })
     }
 
     #[inline]
     fn short_answer(&mut self, row: &ArchivedShortAnswer) -> Result<ClientMessage> {
+        let id = row.id.to_native();
         let version = row.version.to_native();
+        let unlocked =
+            |row, age_us: u32| ClientMessage::UnlockedAnswer { id, row, age_ns: Nanos::from(age_us) * 1_000 };
         let answer = match row.kind {
             ArchivedShortAnswerKind::Written => PlainAnswer::Written { version },
             ArchivedShortAnswerKind::NoValue => PlainAnswer::Value(None),
@@ -110,8 +140,15 @@ impl Columns<'_> {
                 let value = self.slice(len.to_native().into())?;
                 PlainAnswer::Value(Some(Versioned { version, value }))
             }
+            ArchivedShortAnswerKind::UnlockedNoValue { age_us } => {
+                return Ok(unlocked(None, age_us.to_native()));
+            }
+            ArchivedShortAnswerKind::UnlockedValue { len, age_us } => {
+                let value = self.slice(len.to_native().into())?;
+                return Ok(unlocked(Some(Versioned { version, value }), age_us.to_native()));
+            }
         };
-        Ok(ClientMessage::Answer { id: row.id.to_native(), answer })
+        Ok(ClientMessage::Answer { id, answer })
     }
 
     #[inline]

@@ -91,6 +91,36 @@ fn mixed_short_and_full_rows_round_trip_in_order() {
 }
 
 #[test]
+fn transaction_gets_and_their_responses_round_trip_between_plain_messages() {
+    let route = Route { shard: ShardId(3), range_epoch: 4 };
+    let get = UnlockedGet { route, reader: *b"0123456789abcdef", accepts_decided: true };
+    let op = get.with("key".into());
+    assert_eq!(UnlockedGet::of(&op), Some((get, &"key".into())));
+
+    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    assert!(frames.unlocked_get(1, 5_000, get, b"key"));
+    assert!(!frames.unlocked_get(2, 5_000, get, &[0; COPY_BYTES_MAX]), "the key is too long");
+    assert!(!frames.unlocked_get(2, Nanos::MAX, get, b"key"), "the timeout is too long");
+    frames.unlocked_value(3, Some((9, b"value")), 1_999);
+    frames.unlocked_value(4, None, Nanos::MAX);
+    frames.value(5, Some((9, b"plain")));
+    let mut body = AlignedVec::<16>::new();
+    body.extend_from_slice(&frames.finish().concat()[HEADER_LEN..]);
+    let batch = decode_client_batch(Bytes::from_owner(body)).unwrap();
+    let [
+        ClientMessage::UnlockedGet { id: 1, remaining_ns: 5_000, get: decoded, key },
+        ClientMessage::UnlockedAnswer { id: 3, row: Some(row), age_ns: 1_000 },
+        ClientMessage::UnlockedAnswer { id: 4, row: None, age_ns: 4_294_967_295_000 },
+        ClientMessage::Answer { id: 5, answer: PlainAnswer::Value(Some(plain)) },
+    ] = &batch.messages[..]
+    else {
+        panic!("{:?}", batch.messages)
+    };
+    assert_eq!(decoded.with(batch.body[key.clone()].into()), op);
+    assert_eq!((row.version, &row.value[..], &plain.value[..]), (9, &b"value"[..], &b"plain"[..]));
+}
+
+#[test]
 fn short_rows_are_sent_only_from_protocol_8() {
     let bytes_per_message = |version| {
         let mut frames = PlainFrames::new(ProtocolVersion(version));
