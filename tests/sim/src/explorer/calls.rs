@@ -1,11 +1,13 @@
 //! The calls of a scenario. Apart from the sweep, they are the random operations of the cluster simulator's clients,
-//! without those that follow a script.
+//! with only one of those that follow a script.
 
 use super::port::{ExplorerPort, Mail};
 use super::scenario::{CLIENTS_MAX, Features, random_for};
 use super::{Explorer, NODES};
 use crate::workload::transactions::workload::start;
-use crate::workload::transactions::{ClientPort, buffering, calls, consumers, expiry, queue, rare, workload};
+use crate::workload::transactions::{
+    ClientPort, buffering, calls, consumers, expiry, queue, rare, unlocked_reads, workload,
+};
 use crate::world::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::expiry::{ExpiryTask, Sweep};
@@ -45,6 +47,8 @@ pub(super) enum CallKind {
     MutatingBatch,
     /// A transaction with up to thousands of range deletes.
     ManyRanges,
+    /// A reader of old rows, which races with a commit.
+    UnlockedRace,
 }
 
 impl CallKind {
@@ -85,6 +89,7 @@ impl CallKind {
             Self::SnapshotTransaction => rare::read_snapshot(client).await,
             Self::MutatingBatch => rare::write_mutating_batch(client).await,
             Self::ManyRanges => rare::delete_many_ranges(client).await,
+            Self::UnlockedRace => unlocked_reads::race(client).await,
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
 use floe_core::op::{HeldView, Op, Reply};
 use floe_core::views::read_cell::ReadCells;
+use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
 use floe_shard::changes::WatchLimits;
 use floe_shard::output::{DumpSave, Output, PersistToken};
@@ -63,6 +64,7 @@ pub(super) struct Leader {
     cells: Arc<ReadCells>,
     config: ShardConfig,
     watch_limits: WatchLimits,
+    serves_unlocked_reads: bool,
     log: Log,
     output: Output,
     /// The requests that it has accepted and not answered.
@@ -110,6 +112,7 @@ impl Leader {
             cells: node.cells.clone(),
             config,
             watch_limits: features.watch_limits,
+            serves_unlocked_reads: features.serves_unlocked_reads,
             log: Log::default(),
             output: Output::default(),
             open: BTreeSet::new(),
@@ -217,6 +220,12 @@ impl Leader {
     fn take(&mut self, now: Nanos, input: Input, turn: &mut Turn) {
         let multi = &mut self.multi;
         match input {
+            Input::Request(id, op)
+                if self.serves_unlocked_reads
+                    && let Some((reply, _)) = unlocked_reads::serve(&self.cells, &op, || now) =>
+            {
+                turn.replies.push((id, reply))
+            }
             Input::Request(id, op) => {
                 let submitted = match op {
                     Op::Write { shard, command } => multi.submit_write(now, id, shard, command),

@@ -11,8 +11,8 @@ use crate::world::clock::MS;
 use floe_core::op::{Op, Reply};
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Cleanup, STEP_VERSION, TransactionStep};
-use floe_shard::{CommandHead, LeaderRequest, Refusal, RequestId, ShardId, UnknownReason};
+use floe_shard::transaction::{Cleanup, STEP_VERSION, Token, TransactionStep};
+use floe_shard::{CommandHead, LeaderReply, LeaderRequest, Refusal, RequestId, ShardId, UnknownReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -173,6 +173,13 @@ impl Explorer {
         let request = self.requests.open.remove(&id).expect("the caller has found it");
         self.scheduler
             .print(|| shorten(format!("    {} at {} ends with {reply:?}", request.kind, request.target())));
+        if let Reply::Leader(reply) = &reply
+            && let LeaderReply::Pages(found) = &**reply
+            && request.op.as_unlocked_read().is_some()
+        {
+            let name = if found.pages[0].lock == Token::NONE { "unlocked gets" } else { "locked gets" };
+            *self.scheduler.counts.entry(name).or_default() += 1;
+        }
         request.slot.answer(reply);
     }
 }

@@ -72,6 +72,8 @@ pub(super) struct Features {
     pub cluster_version: ClusterVersion,
     /// Without leases, reads wait for a turn of their leader, as they do while a lease has lapsed.
     pub has_leases: bool,
+    /// Whether a transaction's request may be served from a view. If not, it takes a lock, as with release 0.5.
+    pub serves_unlocked_reads: bool,
     /// Whether internal limits, such as the rows in a page, are shrunk.
     pub has_small_limits: bool,
     /// Whether leaders take snapshots all the time, from which their successors then start.
@@ -107,6 +109,9 @@ impl Features {
         // Such a call costs as much as dozens of scenarios.
         call_kinds.extend(extras.one_in(200).then_some(CallKind::ManyRanges));
         let has_small_limits = extras.percent(25);
+        let mut unlocked = random_for(seed, &[11]);
+        let serves_unlocked_reads = unlocked.percent(30);
+        call_kinds.extend((serves_unlocked_reads && unlocked.percent(50)).then_some(CallKind::UnlockedRace));
         let mut disturbance_kinds = some_of(&DisturbanceKind::ALL, 35, &mut random);
         disturbance_kinds.push(*random.pick(&[
             DisturbanceKind::Stall,
@@ -139,6 +144,7 @@ impl Features {
                 ClusterVersion::NEWEST
             },
             has_leases: random.percent(60),
+            serves_unlocked_reads,
             has_small_limits,
             flushes_often: random.percent(20),
             watch_limits: match random.below(8) {

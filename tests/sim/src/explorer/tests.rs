@@ -18,7 +18,8 @@ fn scenarios_pass_and_exercise_every_feature() {
         }
     }
     let features = ["commits", "snapshots", "watch events", "recoveries", "splits", "merge tasks"];
-    for name in features.into_iter().chain(["stalls", "losses", "leader changes", "crashes"]) {
+    let gets = ["locked gets", "unlocked gets"];
+    for name in features.into_iter().chain(gets).chain(["stalls", "losses", "leader changes", "crashes"]) {
         assert!(totals.get(name).is_some_and(|count| *count >= 100), "few {name}: {totals:?}");
     }
 }
@@ -28,6 +29,7 @@ fn scenarios_pass_and_exercise_every_feature() {
 #[test]
 fn merge_waits_for_read_lock_that_a_split_left_beyond_the_shard() {
     let numbers = BTreeSet::from([0, 1, 2, 260, 277, 463, 524, 957]);
+    assert!(!Features::draw(2_659_921).serves_unlocked_reads, "the seed has changed its scenario");
     assert_eq!(run(2_659_921, Some(numbers)).violation, None);
 }
 

@@ -13,6 +13,7 @@
 //! | `rare.rs` | transactions on snapshots, batches with mutations, and thousands of range deletes |
 //! | `backups.rs` | a backup's checkpoints, which must outlast restarts |
 //! | `races.rs` | interleavings that each target one rule |
+//! | `unlocked_reads.rs` | such interleavings for rows that are old enough to be read from views |
 //! | `staging.rs` | follows commits in one round, and disturbs some of them |
 //! | `queue.rs` | appends with versionstamped keys |
 //! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
@@ -30,6 +31,7 @@ pub(crate) mod queue;
 mod races;
 pub(crate) mod rare;
 mod staging;
+pub(crate) mod unlocked_reads;
 pub(crate) mod workload;
 
 pub(crate) use self::client_port::{Checkers, ClientPort, ClientState};

@@ -57,6 +57,7 @@ const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 const TRANSACTIONS: &[Bug] = &[
     Bug::FollowerIgnoresLocks,
     Bug::AgeOutlastsSnapshot,
+    Bug::UnlockedReadWithoutLease,
     Bug::OnlyLeaderRecords,
     Bug::MarkStampedEarly,
     Bug::LargestBufferEvicted,

@@ -27,9 +27,10 @@ use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
+use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
 use floe_shard::transaction::{RecoveryKind, STEP_VERSION, TransactionRecovery, TransactionStep};
-use floe_shard::{CommandHead, Refusal, Route, UnknownReason};
+use floe_shard::{CommandHead, LeaderRequest, Refusal, Route, UnknownReason};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -147,13 +148,18 @@ pub(super) struct SimPort {
     state: ClientState,
 }
 
-fn any_node(cluster: &mut Cluster) -> Option<usize> {
+/// The nodes that a client may reach.
+fn serving_nodes(cluster: &mut Cluster) -> Vec<usize> {
     let serves = |node: &usize| {
         cluster.transactions.coordinator(&cluster.world, *node).is_some()
             && !cluster.world.disaster_phase.returned.contains(node)
             && !cluster.world.is_rejected(cluster.world.nodes[*node].id)
     };
-    let nodes = Vec::from_iter((0..cluster.world.nodes.len()).filter(serves));
+    Vec::from_iter((0..cluster.world.nodes.len()).filter(serves))
+}
+
+fn any_node(cluster: &mut Cluster) -> Option<usize> {
+    let nodes = serving_nodes(cluster);
     (!nodes.is_empty()).then(|| *cluster.world.random.pick(&nodes))
 }
 
@@ -191,6 +197,34 @@ fn maybe_delay_commit(
         return true;
     }
     false
+}
+
+/// Serves a transaction's read from a view, as a gateway does for a remote client. Such a client sends it to the node
+/// that it believes to be the leader, so half of the reads go to any node whose view serves them, instead of to `node`.
+/// The cores may be paused, because a gateway's thread can resume before they do.
+///
+/// A view that serves must have one of the leases that the lease checker has examined. The opacity checker would
+/// notice a read without one only if a new leader had already overwritten its row.
+fn serve_in_gateway(
+    cluster: &mut Cluster,
+    harness: &TransactionHarness,
+    node: usize,
+    request: &Op,
+) -> Option<Reply> {
+    request.as_unlocked_read()?;
+    let nodes = if cluster.world.random.percent(50) { serving_nodes(cluster) } else { vec![node] };
+    let serve_on = |node: usize| {
+        let node = &cluster.world.nodes[node];
+        let cells = &node.process.as_ref()?.cells;
+        let now = node.clock.local(cluster.now());
+        let (reply, _) = unlocked_reads::serve(cells, request, || now)?;
+        if cells.leased_term(request.shard(), now).is_none() {
+            harness.checkers().fail("lease", format!("{} serves {request:?} without one", node.id));
+        }
+        Some(reply)
+    };
+    let mut replies = Vec::from_iter(nodes.into_iter().filter_map(serve_on));
+    (!replies.is_empty()).then(|| replies.swap_remove(cluster.world.random.index(replies.len())))
 }
 
 fn node_unavailable() -> Refusal {
@@ -312,9 +346,17 @@ impl Port for SimPort {
         Some(DatedRow { unchanged_since: self.now().saturating_sub(age_ns), ..found })
     }
 
-    fn send(&self, request: Op, deadline: Nanos) -> Wait {
+    fn send(&self, mut request: Op, deadline: Nanos) -> Wait {
         if self.state.is_dead.load(Relaxed) {
             return self.sleep(0);
+        }
+        // Some reads insist on a lock, as they do if they pass through a node of release 0.5.
+        if request.as_unlocked_read().is_some()
+            && self.harness.lock().random.percent(30)
+            && let Op::Leader(_, request) = &mut request
+            && let LeaderRequest::ReadMany(reads) = Arc::make_mut(request)
+        {
+            reads.accepts_unlocked = false;
         }
         if self.incarnation.is_none() {
             self.state.on_sent(&request);
@@ -359,6 +401,9 @@ impl SimPort {
             if let RequestFate::AnsweredLate(ns) = fate {
                 let harness = harness.clone();
                 slot = Slot::calling(Box::new(move |reply| harness.after(ns, move |_| slot.answer(reply))));
+            }
+            if let Some(reply) = serve_in_gateway(cluster, &harness, node, &request) {
+                return harness.after_network_delay(false, lag_ns, move |_| slot.answer(reply));
             }
             let coordinator =
                 if is_client { cluster.transactions.coordinator(&cluster.world, node) } else { None };

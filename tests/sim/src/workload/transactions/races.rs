@@ -1,6 +1,7 @@
 //! Readers that race with a commit on their keys, in interleavings that random operations rarely produce.
 
 use super::ClientPort;
+use super::unlocked_reads;
 use super::workload::{Attempt, start};
 use crate::world::clock::MS;
 use floe_raft::Nanos;
@@ -12,9 +13,10 @@ pub(super) async fn any(port: Arc<dyn ClientPort>) {
     if port.below(3) == 0 {
         return absent_row_comes_and_goes(port).await;
     }
-    match port.below(4) {
+    match port.below(5) {
         0 => snapshots_around_commit(port).await,
         1 => commit_during_validation(port).await,
+        2 => unlocked_reads::race(port).await,
         _ => reads_around_commit(port, 20 * MS).await,
     }
 }
@@ -25,18 +27,19 @@ pub(super) async fn run_without_other_writers(port: Arc<dyn ClientPort>) {
         reads_around_commit(port.clone(), pause_ns).await;
     }
     commit_during_validation(port.clone()).await;
+    unlocked_reads::race(port.clone()).await;
     for _ in 0..12 {
         commit_during_page(port.clone()).await;
     }
 }
 
 /// Draws keys that are not counters.
-fn any_keys<const N: usize>(port: &Arc<dyn ClientPort>) -> [SmallBytes; N] {
+pub(super) fn any_keys<const N: usize>(port: &Arc<dyn ClientPort>) -> [SmallBytes; N] {
     [(); N].map(|()| port.key(port.any_key_index() & !1))
 }
 
 /// Puts the first key, and puts or deletes the second.
-async fn commit(port: Arc<dyn ClientPort>, [first, second]: [SmallBytes; 2]) {
+pub(super) async fn commit(port: Arc<dyn ClientPort>, [first, second]: [SmallBytes; 2]) {
     let second = if first != second && port.below(3) == 0 {
         Change::Delete(second)
     } else {
