@@ -148,6 +148,7 @@ impl LeaderTransfers {
             let is_free = |replica: &Replica| {
                 replica.work.current_move.is_none()
                     && !replica.work.outgoing.is_sending_files()
+                    && !replica.work.outgoing.is_restarting(&replica.raft)
                     && replica.raft.transfer_target().is_none()
             };
             let Some(slot) = table.slot(shard).filter(|&slot| is_free(&table[slot])) else { continue };

@@ -145,6 +145,11 @@ impl LogBudget {
         let sending = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending_files());
         let largest = sending.map(|(slot, replica)| (replica.raft.log_bytes(), slot)).max();
         let Some((log_bytes, slot)) = largest.filter(|&(bytes, _)| bytes >= log_bytes_min) else { return };
+        // Another follower that is catching up from this log would have to copy the whole shard.
+        let Replica { raft, base, .. } = &table[slot];
+        if (raft.first_index()..=base.flushed.index).contains(&raft.held_by_all().saturating_add(1)) {
+            return;
+        }
         if saved_bytes(&table[slot]) >= log_bytes / 2 {
             let reason = "the transfer continues from a newer snapshot, to free the Raft log";
             sender::fail(slot, Transfer::is_pulling_files, reason, table, outbox);

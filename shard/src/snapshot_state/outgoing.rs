@@ -197,6 +197,11 @@ impl Outgoing {
         self.transfers.iter().any(Transfer::is_pulling_files)
     }
 
+    /// Whether a transfer of files has ended without the log that it needs, and is about to start again.
+    pub(crate) fn is_restarting(&self, raft: &Raft) -> bool {
+        self.kept_manifest.as_ref().is_some_and(|kept| kept.snapshot.mark.index + 1 < raft.first_index())
+    }
+
     /// Whether all waiting followers understand manifests.
     pub(crate) fn may_export(&self) -> bool {
         self.transfers.iter().all(|transfer| !transfer.is_waiting() || transfer.accepts_manifest)
@@ -406,6 +411,7 @@ impl Outgoing {
 
         // Keep the manifest only while some member could still resume a transfer from it.
         let is_sending = self.is_sending();
+        let awaits_snapshot = self.awaits_snapshot();
         let Some(KeptManifest { snapshot: Sendable { mark, .. }, used_at }) =
             self.kept_manifest.as_deref_mut()
         else {
@@ -416,7 +422,10 @@ impl Outgoing {
         }
         let lacks_snapshot = |id| id != leader.id && leader.raft.matched(id) < mark.index;
         let is_needed = leader.raft.membership().members().into_iter().any(lacks_snapshot);
-        if leader.now >= *used_at + MANIFEST_KEPT_NS || !leader.has_log_after(*mark) || !is_needed {
+        // A restarted transfer needs the files but not the log, so they stay until its new manifest replaces this one.
+        let may_restart = *used_at >= silent_since || awaits_snapshot;
+        let is_useful = leader.has_log_after(*mark) || may_restart;
+        if leader.now >= *used_at + MANIFEST_KEPT_NS || !is_useful || !is_needed {
             self.drop_manifest(leader);
         }
     }
