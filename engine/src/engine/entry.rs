@@ -127,8 +127,8 @@ fn initial_policy(config: &Config, listens: bool, founding: &Founding, machine: 
         }
     }
     // Only the built-in store can resume an interrupted snapshot transfer, which large shards need.
-    if !is_built_in(machine) {
-        policy.set_split_bytes(Some(policy.split_bytes));
+    if is_built_in(machine) && policy.split_bytes > 0 {
+        policy.set_split_bytes(None);
     }
     policy
 }

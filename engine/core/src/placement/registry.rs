@@ -56,7 +56,7 @@ impl fmt::Display for Balance {
 }
 
 /// The cluster-wide settings. They are stored in the meta shard, so they survive restarts.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Eq)]
 #[non_exhaustive]
 pub struct Policy {
     /// Which replicas the cluster moves automatically.
@@ -84,10 +84,10 @@ pub struct Policy {
     /// A shard splits when it reaches this size, or an eighth of it if its state machine keeps everything in
     /// memory.
     ///
-    /// 0 disables splitting by size. Any other value must be at least 1 MiB. By default the cluster
+    /// 0 disables splitting by size. Any other value must be at least 1 MiB. By default a new cluster
     /// [chooses the size](Policy::has_automatic_split_size), until it is changed here or with
-    /// [`Policy::set_split_bytes`]. With a custom state machine the default is a fixed 512 MiB, and on a node without
-    /// an address it is 0. A cluster that an earlier release created keeps its size.
+    /// [`Policy::set_split_bytes`]. With a custom state machine and in [`Policy::new`] it is a fixed 512 MiB, and on a
+    /// node without an address it is 0. A cluster that an earlier release created keeps its size.
     pub split_bytes: u64,
     /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides those
     /// requests evenly. Reads that are served under a lease do not count.
@@ -118,7 +118,7 @@ impl Policy {
             split_bytes: u64::from(SPLIT_MIB_MIN) << 20,
             split_load: 0,
             balance_after_split: false,
-            automatic_split_mib: SPLIT_MIB_MIN,
+            automatic_split_mib: 0,
         }
     }
 

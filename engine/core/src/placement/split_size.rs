@@ -48,7 +48,8 @@ impl Policy {
     /// is ignored, because that may be outdated.
     pub(super) fn inherit_split_size(&mut self, current: &Self, directory: &Directory) {
         if !self.has_automatic_split_size() {
-            return;
+            // Otherwise a later size that happens to equal the old choice would count as automatic.
+            return self.set_split_bytes(Some(self.split_bytes));
         }
         if current.has_automatic_split_size() {
             return self.choose_split_mib(current.automatic_split_mib);
@@ -69,6 +70,34 @@ impl Policy {
         {
             self.choose_split_mib(wanted);
         }
+    }
+}
+
+/// A choice that an explicit size has overridden makes no difference.
+impl PartialEq for Policy {
+    fn eq(&self, other: &Self) -> bool {
+        let Self {
+            balance,
+            replication,
+            dead_after,
+            moves_per_node,
+            merge_after_seconds,
+            move_bytes_per_second,
+            split_bytes,
+            split_load,
+            balance_after_split,
+            automatic_split_mib: _,
+        } = *self;
+        balance == other.balance
+            && replication == other.replication
+            && dead_after == other.dead_after
+            && moves_per_node == other.moves_per_node
+            && merge_after_seconds == other.merge_after_seconds
+            && move_bytes_per_second == other.move_bytes_per_second
+            && split_bytes == other.split_bytes
+            && split_load == other.split_load
+            && balance_after_split == other.balance_after_split
+            && self.has_automatic_split_size() == other.has_automatic_split_size()
     }
 }
 

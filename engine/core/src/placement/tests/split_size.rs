@@ -5,6 +5,7 @@ use super::*;
 /// One node with 500 shards, so that the automatic split size equals the size of a shard.
 fn cluster_with(bytes: fn(u64) -> u64) -> TestCluster {
     let mut cluster = TestCluster::new(500, &[]);
+    cluster.registry.policy.set_split_bytes(None);
     cluster.bytes = bytes;
     cluster.run(3);
     cluster
@@ -66,4 +67,15 @@ fn explicit_split_size_stays_until_it_is_made_automatic_again() {
             assert!(cluster.registry.policy.has_automatic_split_size());
         }
     }
+}
+
+#[test]
+fn explicit_split_size_that_equals_an_earlier_choice_stays_fixed() {
+    let cluster = &mut cluster_with(|_| 300 * MIB);
+    for bytes in [0, 512 * MIB] {
+        let mut policy = cluster.registry.policy.clone();
+        policy.split_bytes = bytes;
+        cluster.change(Change::Policy(policy)).unwrap();
+    }
+    assert_eq!(split_mib_with(cluster, |_| 3000 * MIB), 512);
 }
