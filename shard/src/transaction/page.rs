@@ -178,7 +178,9 @@ pub(super) fn serve(
         return Some(wait);
     }
 
+    let blocks_before = cx.machine.internals().blocks_read();
     let found = if is_scan { peeked } else { reads.read_now(&locks.decisions, cx) };
+    cx.outbox.read_budget.spend_blocks(cx.machine.internals().blocks_read().wrapping_sub(blocks_before));
     // A job sees only the stored rows, so it has to wait even for decided parts.
     if found.is_none()
         && let Some(holder) =

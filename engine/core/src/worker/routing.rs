@@ -21,7 +21,7 @@ mod responses;
 
 use self::replica_locations::ReplicaLocations;
 use self::requests::{Origin, Pending, RequestState, Requests};
-use self::responses::{prepare_local_response, reject_mismatched_response, respond_from_view};
+use self::responses::{ViewResponder, prepare_local_response, reject_mismatched_response};
 use super::admission::command_gate::CommandGate;
 use super::admission::request_limits;
 use super::admission::write_throttle::WriteThrottle;
@@ -61,6 +61,7 @@ pub(crate) struct Router {
     has_merges: bool,
     sweeps: LeaderSweeps,
     command_gate: CommandGate,
+    view_responder: ViewResponder,
     write_throttle: WriteThrottle<DelayedResponse>,
     /// The write pressure that applies to all shards of the core, as of its last housekeeping.
     pub(crate) log_pressure: u8,
@@ -165,7 +166,7 @@ impl Router {
         }
         // A request of this node has already tried the view, on its caller's thread or in the gateway.
         if let Origin::Peer(peer, _) = origin
-            && let Some(reply) = respond_from_view(peer, &op, cx)
+            && let Some(reply) = self.view_responder.respond(peer, &op, cx)
         {
             return self.deliver(origin, op.class(), reply, cx);
         }

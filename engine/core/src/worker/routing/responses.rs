@@ -7,27 +7,48 @@ use crate::views::unlocked_reads;
 use crate::worker::WorkerConfig;
 use crate::worker::context::Context;
 use floe_os::throttled;
+use floe_raft::Nanos;
 use floe_shard::CoreAddr;
 use floe_shard::request::{Refusal, UnknownReason};
 
 /// While a peer has this much waiting to be sent, its reads go to the replicas, which limit the bytes read per turn.
 const VIEW_BACKLOG_BYTES_MAX: usize = 4 << 20;
+/// So do the reads beyond this many keys in one turn, because each key may cost an SSTable block from the page cache.
+const VIEW_KEYS_PER_TURN: usize = 4096;
 
-/// Serves a transaction's read that a peer has forwarded from a published view, if that is possible.
-///
-/// The turn's time precedes loading the view, but that is safe here: only this core publishes the shard's views, and
-/// it has received the request before that time.
-#[inline]
-pub(super) fn respond_from_view(peer: CoreAddr, op: &Op, cx: &mut Context) -> Option<Reply> {
-    op.as_unlocked_read()?;
-    let is_own_shard = op.shard().core(cx.config.cores) == cx.config.me.core;
-    if !is_own_shard || cx.connections.backlog_bytes(peer) >= VIEW_BACKLOG_BYTES_MAX {
-        return None;
+/// Serves the transactional reads that peers have forwarded from published views.
+#[derive(Default)]
+pub(super) struct ViewResponder {
+    /// The time of the turn that `key_count` belongs to.
+    turn: Nanos,
+    key_count: usize,
+}
+
+impl ViewResponder {
+    /// Returns the response, or `None` if the request must go to the replica.
+    ///
+    /// The turn's time precedes loading the view, but that is safe here: only this core publishes the shard's views,
+    /// and it has received the request before that time.
+    #[inline]
+    pub(super) fn respond(&mut self, peer: CoreAddr, op: &Op, cx: &mut Context) -> Option<Reply> {
+        let (_, reads) = op.as_unlocked_read()?;
+        let is_own_shard = op.shard().core(cx.config.cores) == cx.config.me.core;
+        if !is_own_shard || cx.connections.backlog_bytes(peer) >= VIEW_BACKLOG_BYTES_MAX {
+            return None;
+        }
+        if self.turn != cx.now {
+            *self = Self { turn: cx.now, key_count: 0 };
+        }
+        if self.key_count >= VIEW_KEYS_PER_TURN {
+            return None;
+        }
+        self.key_count += reads.spans.len();
+
+        let (reply, key_count) = unlocked_reads::serve(&cx.config.cells, op, || cx.now)?;
+        cx.connections.reserve(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;
+        cx.config.cells.served.count_forwarded_keys(key_count);
+        Some(reply)
     }
-    let (reply, key_count) = unlocked_reads::serve(&cx.config.cells, op, || cx.now)?;
-    cx.connections.reserve(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;
-    cx.config.cells.served.count_forwarded_keys(key_count);
-    Some(reply)
 }
 
 /// Prepares a response of the local replicas for sending. For a peer, space in the send queue is reserved first, so
