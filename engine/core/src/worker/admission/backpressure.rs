@@ -194,8 +194,6 @@ impl Backpressure {
             self.log_bytes_max.min(useful).min(self.idle_bytes_max)
         };
         multi.free_bases(&wal.bases_due(self.effective_bytes_max));
-        let wal_bytes = config.metrics.wal_bytes.load(Ordering::Relaxed);
-        self.replay.enforce(now, wal_bytes, config.shard.core_log_bytes_max as u64 / 2, multi);
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
 
@@ -204,6 +202,9 @@ impl Backpressure {
             self.flush_at = now + LOW_DISK_FLUSH_INTERVAL_NS;
             multi.flush_largest();
         }
+        // This comes second, because both choose from one quota, and a full write buffer rejects writes.
+        let wal_bytes = config.metrics.wal_bytes.load(Ordering::Relaxed);
+        self.replay.enforce(now, wal_bytes, config.shard.core_log_bytes_max as u64 / 2, multi);
         // Views that are held for scans keep flushed memtables alive, so release them as a last resort.
         if pressure == Pressure::Full {
             config.cells.views.let_all_go();
