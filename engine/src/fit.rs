@@ -44,6 +44,7 @@ pub(crate) fn resolve_budgets(settings: &mut Settings) {
         disk_bytes: disk.map_or(0, |(_, total)| total),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         open_files: sys::open_files_max(),
+        node_files: crate::open_files::node_descriptors(&settings.config),
     });
 }
 

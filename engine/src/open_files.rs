@@ -61,9 +61,14 @@ fn descriptors_needed(config: &Config) -> u64 {
         Store::Lsm(settings) => settings.open_files_max as u64,
         Store::Memory => 0,
     };
+    node_descriptors(config) + tables
+}
+
+/// The descriptors that a node needs besides its SSTables and clients.
+pub(crate) fn node_descriptors(config: &Config) -> u64 {
     let cores = u64::from(config.cores);
     let peers = config.members.len().saturating_sub(1) as u64;
-    DESCRIPTORS_PER_NODE + tables + cores * (DESCRIPTORS_PER_CORE + cores * peers)
+    DESCRIPTORS_PER_NODE + cores * (DESCRIPTORS_PER_CORE + cores * peers)
 }
 
 #[cfg(test)]

@@ -191,6 +191,9 @@ fn comment(text: &str) -> String {
 
 /// Like [`read_settings`], but returns a [`Config`]. Values that are "auto" are resolved for this process.
 ///
+/// A `Config` does not record which values the file has set. A node therefore derives `wal.bytes_max` and
+/// `store.open_files_max` even if the file sets them to their defaults. Use [`read_settings`] to keep those.
+///
 /// # Errors
 /// The same as for [`read_settings`]. A file that changes a setting that `Config` cannot hold is also rejected.
 pub fn read(path: &Path) -> Result<Config, String> {

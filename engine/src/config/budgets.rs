@@ -39,6 +39,8 @@ pub(crate) struct MachineResources {
     pub disk_bytes: u64,
     pub cpus: usize,
     pub open_files: u64,
+    /// How many of those the node needs besides its SSTables and clients.
+    pub node_files: u64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -125,7 +127,7 @@ impl Settings {
         self.fit_wal(machine.disk_bytes);
 
         self.resolve_if_auto(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
-        self.fit_open_files(machine.open_files);
+        self.fit_open_files(machine.open_files, machine.node_files);
         self.resolve_if_auto(COMPACTORS, (machine.cpus as u64 / 2).clamp(2, 32));
     }
 
@@ -140,11 +142,11 @@ impl Settings {
         self.resolve_if_unset(WAL, bytes);
     }
 
-    fn fit_open_files(&mut self, limit: u64) {
+    fn fit_open_files(&mut self, limit: u64, node_files: u64) {
         let [least, most] = OPEN_FILES_RANGE;
         self.resolve_if_auto(OPEN_FILES, (limit.saturating_sub(8192) / 2).clamp(least, most));
         // Unless it was asked for more, the node leaves most descriptors to the application and its other nodes.
-        let left = limit.saturating_sub(self.config.clients_max as u64);
+        let left = limit.saturating_sub(node_files).saturating_sub(self.config.clients_max as u64);
         self.resolve_if_unset(OPEN_FILES, (left / 4).clamp(least, most));
     }
 
@@ -169,8 +171,13 @@ impl Settings {
 mod tests {
     use super::*;
 
-    const LARGE: MachineResources =
-        MachineResources { memory_bytes: 256 << 30, disk_bytes: 1 << 40, cpus: 64, open_files: 1 << 19 };
+    const LARGE: MachineResources = MachineResources {
+        memory_bytes: 256 << 30,
+        disk_bytes: 1 << 40,
+        cpus: 64,
+        open_files: 1 << 19,
+        node_files: 0,
+    };
 
     fn fitted(mut settings: Settings, changes: &[(&str, &str)], machine: MachineResources) -> String {
         for (name, value) in changes.iter() {
@@ -239,6 +246,8 @@ mod tests {
         let by_default = |limit| resolved(OPEN_FILES, &[], within(limit));
         assert_eq!([64, 1024, 65_536, u64::MAX].map(by_default), ["256", "256", "16352", "65536"]);
         assert_eq!(resolved(OPEN_FILES, &[(CLIENTS, "7000")], within(8192)), "298");
+        let many_cores = MachineResources { node_files: 3136, ..within(8192) };
+        assert_eq!(resolved(OPEN_FILES, &[(CLIENTS, "4096")], many_cores), "256");
         assert_eq!(resolved(OPEN_FILES, &[(OPEN_FILES, "256")], LARGE), "256");
     }
 }
