@@ -41,6 +41,9 @@ use floe_wal::disk::{
 use std::collections::{BTreeMap, BTreeSet};
 use volume::Mounted;
 
+/// The longest time that a call takes to find that it has no room.
+const RECLAIM_NS_MAX: u64 = 300_000_000;
+
 /// A disk's behavior. Faults change it during a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskProfile {
@@ -271,8 +274,12 @@ impl Disk {
 
     /// Starts a call. Returns its ticket, and the delay in nanoseconds after which [`Self::complete`] is due.
     pub fn issue(&mut self, core: u16, op: OpId, call: DiskCall) -> (u64, u64) {
-        let latency = self.latency(&call);
+        let mut latency = self.latency(&call);
         let fault = self.draw_fault(&call);
+        // A copy-on-write file system first tries to reclaim space, and the WAL's queue grows in the meantime.
+        if fault == Some(DiskErrorKind::Full) && self.no_room_percent > 0 {
+            latency += self.random.below(RECLAIM_NS_MAX);
+        }
         let work = self.prepare(core, call);
         self.assert_no_overlap(&work);
         let ticket = self.ticket_next;
