@@ -200,6 +200,13 @@ impl World {
         (0..self.nodes.len()).any(|node| self.is_older(node))
     }
 
+    /// Whether some node is older, or its peers may still think so. They learn of an upgrade only when the node
+    /// connects again, which it never does if its first start after the upgrade fails permanently.
+    pub(crate) fn may_see_older_nodes(&self) -> bool {
+        let is_any_down = self.nodes.iter().any(|node| node.process.is_none());
+        self.has_older_nodes() || matches!(self.plan.older, OlderNodes::UntilRestart) && is_any_down
+    }
+
     /// The protocol version of a connection.
     fn version_between(&self, one: CoreAddr, other: CoreAddr) -> u16 {
         let is_older = [one, other].iter().any(|end| self.is_older(index(end.node)));

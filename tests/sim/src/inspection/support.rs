@@ -26,7 +26,7 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes a shard without a lease.
     pub fn require_idle_leases(&mut self) -> Result<(), Violation> {
-        if self.world.has_older_nodes() {
+        if self.world.may_see_older_nodes() {
             return Ok(());
         }
         let within = 2 * LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
@@ -47,7 +47,7 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes a shard that did not become quiet.
     pub fn require_quiet(&mut self) -> Result<(), Violation> {
-        if self.world.has_older_nodes() {
+        if self.world.may_see_older_nodes() {
             return Ok(());
         }
         let mut shards = healthy_shards(&self.world, &self.wipes);

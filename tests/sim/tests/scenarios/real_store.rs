@@ -48,3 +48,11 @@ fn snapshot_survives_power_cut_after_failed_sync_of_its_directory() {
     plan.configure(None, Some(true));
     assert_eq!(run(plan).failure, None);
 }
+
+/// A node of an older release never starts again after its upgrade. Its idle groups then rightly have no lease.
+#[test]
+fn node_that_dies_during_its_upgrade_still_counts_as_older() {
+    let mut plan = RunPlan::draw(20935);
+    plan.configure(None, Some(true));
+    assert_eq!(run(plan).failure, None);
+}
