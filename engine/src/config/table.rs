@@ -250,7 +250,7 @@ table! {
     /// "auto" = seven sixteenths of `memory_bytes`.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
     /// Maximum SSTable files kept open. With a higher limit, fewer reads have to open a file. If it is not set, it is
-    /// a quarter of what the process may open besides `clients_max`, from 256 to 65,536.
+    /// a quarter of the open file limit that is left after `clients_max` and the cores, from 256 to 65,536.
     /// "auto" = half of what the process may open beyond 8,192 files, from 256 to 65,536.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
     /// Combined write rate limit for flushes and compactions. Flushes exceed it while memory is short, and so do
