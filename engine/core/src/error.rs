@@ -126,6 +126,9 @@ pub enum TransactError {
     /// One of the transaction's writes is invalid, or the commit failed.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// This key exists, although `Transaction::if_absent` requires that it does not.
+    #[error("key \"{}\" already exists", crate::key_text::escape(.0))]
+    AlreadyExists(bytes::Bytes),
 }
 
 impl TransactError {
@@ -133,7 +136,9 @@ impl TransactError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Conflict => true,
-            Self::TooLarge(_) | Self::NotACounter(_) | Self::WrongVersion(_) => false,
+            Self::TooLarge(_) | Self::NotACounter(_) | Self::WrongVersion(_) | Self::AlreadyExists(_) => {
+                false
+            }
             Self::Read(error) => error.is_retryable(),
             Self::Write(error) => error.is_retryable(),
         }

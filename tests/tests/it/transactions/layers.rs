@@ -1,14 +1,15 @@
 //! Tests what a database layer needs from a long-running transaction: reads that survive changes of the shards,
-//! versions, the details of conflicts, and writes that report their limits.
+//! conditions, the details of conflicts, and writes that report their limits.
 
 use super::{all_rows, cluster};
 use crate::api::clients;
-use crate::fixture::{GUARD, block_on, eventually};
+use crate::fixture::{GUARD, block_on, eventually, side_by_side};
 use floe::testing::Cluster;
 use floe::{
-    Client, CommandError, Conflict, ConflictReason, NodeId, ScanOptions, TransactError, Transaction,
-    WriteBatch,
+    Client, CommandError, Conflict, ConflictReason, KeyRange, Mutation, NodeId, ScanOptions, TransactError,
+    Transaction, WriteBatch, WriteError,
 };
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Each of these drops the optimistic locks on the keys from `h` to `m`.
@@ -164,6 +165,102 @@ fn if_version_enforces_version_from_earlier_read() {
 }
 
 #[test]
+fn if_absent_fails_commit_without_retry_if_key_exists() {
+    let cluster = cluster(1, "lsm");
+    for (client, key) in clients(&cluster).into_iter().zip(["h1", "h2"]) {
+        let client = client.with_timeout(GUARD);
+        let mut runs = 0;
+        let mut insert = |reads: &[&str], writes: &[&'static str]| {
+            client.transact_blocking(|tx| {
+                runs += 1;
+                tx.get_many_blocking(reads)?;
+                tx.if_absent(key);
+                for key in writes {
+                    tx.add(*key, 1);
+                }
+                Ok(())
+            })
+        };
+        assert_eq!([insert(&[], &[]), insert(&["o"], &["a", key])], [Ok(()), Ok(())]);
+        let rows = all_rows(&client);
+        for reads in [&[][..], &["o"], &[key]] {
+            for writes in [&[][..], &[key], &["a", key], &[key, "z"]] {
+                assert_eq!(insert(reads, writes), Err(TransactError::AlreadyExists(key.into())));
+            }
+        }
+        assert_eq!((runs, all_rows(&client)), (14, rows));
+
+        let read_only = client.snapshot_blocking(&[KeyRange::all()]).unwrap().begin();
+        read_only.if_absent("missing");
+        assert!(matches!(read_only.commit_blocking(), Err(TransactError::Write(WriteError::Refused(_)))));
+    }
+}
+
+#[test]
+fn if_absent_sees_earlier_writes_of_its_transaction() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    client.put_blocking("stored", "1").unwrap();
+    let insert_after = |key: &'static str, earlier: &dyn Fn(&Transaction)| {
+        let tx = client.begin();
+        earlier(&tx);
+        tx.if_absent(key);
+        tx.put(key, "2");
+        tx.commit_blocking()
+    };
+    let exists = |key: &'static str| Err(TransactError::AlreadyExists(key.into()));
+    assert_eq!(insert_after("stored", &|tx| tx.delete("stored")), Ok(()));
+    assert_eq!(insert_after("stored", &|tx| tx.delete_prefix("s")), Ok(()));
+    assert_eq!(insert_after("stored", &|tx| tx.delete_prefix("su")), exists("stored"));
+    assert_eq!(insert_after("new", &|tx| tx.put("new", "")), exists("new"));
+    assert_eq!(insert_after("new", &|tx| tx.add("new", 1)), exists("new"));
+    assert_eq!(insert_after("new", &|tx| tx.mutate("new", Mutation::Max("1".into()))), exists("new"));
+    let unknown = insert_after("stored", &|tx| tx.mutate("stored", Mutation::CompareAndDelete("2".into())));
+    assert!(unknown.unwrap_err().to_string().contains("read the key"));
+    assert!(insert_after("", &|_| {}).is_err());
+
+    // A later delete does not satisfy the condition.
+    let tx = client.begin();
+    tx.if_absent("stored");
+    tx.delete_prefix("s");
+    assert_eq!(tx.commit_blocking(), exists("stored"));
+
+    // A rollback undoes conditions, including one that has already failed.
+    let tx = client.begin();
+    tx.put("new", "3");
+    let savepoint = tx.savepoint();
+    tx.if_absent("stored");
+    tx.if_absent("new");
+    assert_eq!(tx.get_blocking("a").map(drop), exists("new"));
+    tx.rollback_to(&savepoint).unwrap();
+    tx.commit_blocking().unwrap();
+    assert_eq!(all_rows(&client), [("new".into(), "3".into()), ("stored".into(), "2".into())]);
+}
+
+#[test]
+fn if_absent_lets_one_of_concurrent_inserts_commit() {
+    let cluster = cluster(1, "lsm");
+    let clients = clients(&cluster).map(|client| client.with_timeout(GUARD));
+    let commits = AtomicUsize::new(0);
+    side_by_side(0..4, |caller| {
+        for name in (0..10).map(|name| format!("h{name}")) {
+            let inserted = clients[caller % 2].transact_blocking(|tx| {
+                tx.get_blocking("o")?;
+                tx.put(format!("a{caller}{name}"), "");
+                tx.if_absent(&name);
+                tx.put(&name, "");
+                Ok::<_, TransactError>(())
+            });
+            match inserted {
+                Ok(()) => _ = commits.fetch_add(1, Relaxed),
+                Err(error) => assert_eq!(error, TransactError::AlreadyExists(name.into())),
+            }
+        }
+    });
+    assert_eq!((commits.into_inner(), all_rows(&clients[0]).len()), (10, 20));
+}
+
+#[test]
 fn conflicting_key_is_reported_by_commit_and_next_attempt() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
@@ -271,6 +368,24 @@ fn try_write_beyond_limit_fails_and_other_writes_still_commit() {
     tx.commit_blocking().unwrap();
     assert_eq!(client.get_blocking("o7").unwrap().unwrap(), "2");
     assert_eq!(client.begin().count_blocking(..), Ok(1024 + last as u64 + 1));
+}
+
+#[test]
+fn rejected_try_append_leaves_transaction_unchanged() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    let tx = client.begin();
+    assert!(matches!(
+        tx.try_append("a/", vec![0; floe::VALUE_BYTES_MAX + 1]),
+        Err(TransactError::TooLarge(_))
+    ));
+    let mut keys = vec![tx.try_append("h/", "").unwrap()];
+    assert!(tx.try_append("a/", "").unwrap_err().to_string().contains("only one prefix"));
+    keys.extend(std::iter::from_fn(|| tx.try_append("h/", "").ok()));
+    assert_eq!((keys.len(), tx.usage().additions.remaining()), (1024, 0));
+
+    tx.commit_blocking().unwrap();
+    assert!(all_rows(&client).into_iter().map(|(key, _)| Some(key)).eq(keys.iter().map(|key| key.get())));
 }
 
 #[test]

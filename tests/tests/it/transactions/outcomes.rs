@@ -44,7 +44,7 @@ fn second_commit_returns_outcome_of_first() {
 #[test]
 fn failure_caused_by_outdated_read_is_reported_as_conflict() {
     type Write = fn(&Transaction, &[u8]);
-    let writes: [Write; 3] = [
+    let writes: [Write; 4] = [
         |tx, key| tx.mutate(key.to_vec(), Mutation::Append("x".into())),
         |tx, key| tx.add(key.to_vec(), 1),
         |tx, key| {
@@ -52,6 +52,7 @@ fn failure_caused_by_outdated_read_is_reported_as_conflict() {
                 tx.if_version(key, 1);
             }
         },
+        |tx, key| tx.if_absent(key),
     ];
     let cluster = cluster(1, "lsm");
     for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
@@ -78,6 +79,7 @@ fn failure_caused_by_outdated_read_is_reported_as_conflict() {
                     TransactError::TooLarge(_)
                         | TransactError::NotACounter(_)
                         | TransactError::WrongVersion(_)
+                        | TransactError::AlreadyExists(_)
                 ),
                 "with valid reads, the failure is final: {error:?}"
             );

@@ -37,6 +37,21 @@ impl Transaction {
         self.buffer(|writes| writes.append(append, key.clone()));
         key
     }
+
+    /// Like [`Transaction::append`], but reports a rejected write at once.
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::try_put`], or the transaction has already appended to another prefix.
+    pub fn try_append<P, V>(
+        &self,
+        prefix: impl Data<P>,
+        value: impl Data<V>,
+    ) -> Result<AppendedKey, TransactError> {
+        let key = AppendedKey(Arc::default());
+        let append = Append::new(prefix.into_bytes().into(), value.into_bytes().into());
+        self.try_buffer(|writes| writes.append(append, key.clone()))?;
+        Ok(key)
+    }
 }
 
 /// The buffered appends of one transaction, in order.

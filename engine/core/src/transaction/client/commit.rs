@@ -7,7 +7,7 @@
 //! It repeats all scans that have lost their lock, not only the rejected one. The failed commit may have prepared its
 //! parts in other shards, which drops the transaction's own locks on the ranges that it writes into.
 //!
-//! A failed mutation, addition or required version is final, unlike a conflict. But the shard that reports it has
+//! A failed mutation, addition or required condition is final, unlike a conflict. But the shard that reports it has
 //! checked only its own reads, and an outdated read elsewhere may be the real cause. For example, a transaction reads
 //! that a chunk has room, another one fills it, and the first one's append makes the value too large. So the failure is
 //! confirmed first:
@@ -39,7 +39,7 @@ const RESENDS_MAX: u32 = 3;
 impl Transaction {
     /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
     ///
-    /// A transaction without writes or required versions commits without a request. Afterwards its clones can no longer
+    /// A transaction without writes or conditions commits without a request. Afterwards its clones can no longer
     /// read or write, and committing one of them returns the same outcome.
     ///
     /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
@@ -85,7 +85,7 @@ impl Transaction {
         outcome
     }
 
-    /// Marks the transaction as ended, and returns its writes, its required versions and its primary key. Breaks with
+    /// Marks the transaction as ended, and returns its writes, its own conditions and its primary key. Breaks with
     /// the outcome instead if there is nothing to send.
     fn take_writes(&self, commits: bool) -> ControlFlow<Result<(), TransactError>, (Part, SmallBytes)> {
         let mut state = self.shared.state.lock();
@@ -137,7 +137,7 @@ impl Transaction {
             reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
 
             let (reads, required) = batch.checks.split_at(batch.checks.len() - required_count);
-            // The conditions that follow the reads are required versions, additions and mutations.
+            // The conditions that follow the reads are those of the application, additions and mutations.
             let failure = match reply {
                 Reply::ConditionFailed { condition } => (condition as usize).checked_sub(reads.len()),
                 _ => None,

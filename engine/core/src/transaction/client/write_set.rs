@@ -128,6 +128,24 @@ impl WriteSet {
         self.required.push(check);
     }
 
+    /// Requires that a key is absent after the writes so far. The stored row matters only if they have not touched it.
+    pub(super) fn require_absent(&mut self, key: SmallBytes) {
+        match self.by_key.get(&key) {
+            None if self.deleted.contains(&key) => {}
+            None => self.require(Check::Absent(key)),
+            Some(Change::Delete(_)) => {}
+            Some(Change::Mutate(_, mutations))
+                if matches!(mutations.last(), Some(Mutation::CompareAndDelete(_))) =>
+            {
+                let key = escape(&key);
+                let reason =
+                    format!("`if_absent` cannot follow a `CompareAndDelete` of key \"{key}\": read the key");
+                self.reject(WriteError::Refused(reason).into());
+            }
+            Some(_) => self.reject(TransactError::AlreadyExists(key.to_bytes())),
+        }
+    }
+
     pub(super) fn rejection(&self) -> Option<&TransactError> {
         self.rejection.as_ref()
     }
@@ -409,11 +427,15 @@ impl WriteSet {
         deleted.chain(self.by_key.values().cloned()).chain(self.appends.changes()).collect()
     }
 
-    /// Returns the error for a failed condition, given its position among the required versions followed by the
+    /// Returns the error for a failed condition, given its position among the required ones followed by the
     /// additions and mutations in [`WriteSet::changes`].
     pub(super) fn failure_of(&self, number: usize) -> Option<TransactError> {
         if let Some(check) = self.required.get(number) {
-            return Some(TransactError::WrongVersion(Bytes::copy_from_slice(check.span().start())));
+            let key = Bytes::copy_from_slice(check.span().start());
+            return Some(match check {
+                Check::Absent(_) => TransactError::AlreadyExists(key),
+                _ => TransactError::WrongVersion(key),
+            });
         }
         let (key, change) =
             self.by_key.iter().filter(|(_, change)| change.reads_row()).nth(number - self.required.len())?;
@@ -427,6 +449,9 @@ impl WriteSet {
     /// Returns the keys whose stored values have led to this failure, which is numbered as for
     /// [`WriteSet::failure_of`]. A required version needs none, because a row never gets a former version back.
     pub(super) fn causes_of(&self, number: usize, map: &ShardMap) -> Vec<SmallBytes> {
+        if let Some(Check::Absent(key)) = self.required.get(number) {
+            return vec![key.clone()];
+        }
         let computed = self.by_key.iter().filter(|(_, change)| change.reads_row());
         match number.checked_sub(self.required.len()).and_then(|nth| computed.clone().nth(nth)) {
             None => Vec::new(),

@@ -107,6 +107,20 @@ impl Transaction {
         });
     }
 
+    /// Makes the commit fail with [`TransactError::AlreadyExists`] if the key exists. `Client::transact` does not retry
+    /// that error. The key is not read now, so an insert into a unique index needs no request before the commit.
+    ///
+    /// Call it before you write the key. Unlike a batch's condition, it sees the transaction's earlier writes, as a
+    /// read would. It holds if the transaction has deleted the key. If the transaction has given the key a value, the
+    /// next read fails too, unless [`Transaction::rollback_to`] undoes the condition. It is rejected after a
+    /// [`Mutation::CompareAndDelete`] of the stored row, whose result only a read can tell.
+    pub fn if_absent(&self, key: impl AsRef<[u8]>) {
+        self.buffer(|writes| match checked_key(key.as_ref()) {
+            Ok(key) => writes.require_absent(key),
+            Err(error) => writes.reject(TransactError::of_limit(error)),
+        });
+    }
+
     /// Like [`Transaction::put`], but reports a rejected write at once. The transaction is then unchanged and can
     /// continue.
     ///
@@ -241,7 +255,7 @@ impl Transaction {
         self.shared.reader.maybe_renew();
     }
 
-    fn try_buffer(&self, write: impl FnOnce(&mut WriteSet)) -> Result<(), TransactError> {
+    pub(super) fn try_buffer(&self, write: impl FnOnce(&mut WriteSet)) -> Result<(), TransactError> {
         if self.shared.snapshot.is_some() {
             return Err(WriteError::Refused(READ_ONLY.into()).into());
         }
