@@ -2,8 +2,10 @@
 
 use super::cluster;
 use crate::api::clients;
-use crate::fixture::{block_on, eventually, holds, side_by_side, start_cluster};
-use floe::{Bytes, Client, KeyRange, ReadError, ScanOptions, TransactError, Transaction, WriteBatch};
+use crate::fixture::{GUARD, await_that, block_on, eventually, side_by_side, start_cluster};
+use floe::{
+    Bytes, Client, KeyRange, ReadError, ScanOptions, Snapshot, TransactError, Transaction, WriteBatch,
+};
 
 /// Writes rows into two shards, each with its key as its value.
 fn fill(client: &Client, rows: usize) -> Vec<Bytes> {
@@ -177,18 +179,39 @@ fn shared_snapshots_include_each_callers_writes_and_are_released_separately() {
     });
 }
 
+/// The report and the queries exceed the budget together, but the queries alone do not.
 #[test]
-fn newer_snapshots_are_evicted_over_budget_and_oldest_is_kept() {
+fn long_report_ends_over_budget_and_short_queries_survive() {
     let cluster =
-        start_cluster(1, |builder| builder.set("shards", 1).set("store.write_buffer_bytes", "8MiB"));
-    let client = cluster.client(1);
-    let snapshots = Vec::from_iter((0..20).map(|round| {
-        eventually(|| client.put_blocking("a", vec![round; 1 << 20]));
-        client.snapshot_blocking(&[KeyRange::all()]).unwrap()
-    }));
-    let gone = || {
-        snapshots.iter().filter(|snapshot| snapshot.get_blocking("a") == Err(ReadError::SnapshotGone)).count()
+        start_cluster(1, |builder| builder.set("shards", 1).set("store.write_buffer_bytes", "16MiB"));
+    let client = cluster.client(1).with_timeout(GUARD);
+    // A compaction flushes the memtable once the shard has SSTables, so fill half of the write buffer first.
+    for row in 0..9 {
+        eventually(|| client.put_blocking(row.to_string(), vec![0; 1 << 20]));
+    }
+    await_that("the shard has flushed", || cluster.engine(1).metrics().store_flushes > 0);
+    client.admin().compact_blocking(.., |_| {}).unwrap();
+
+    // The flush leaves the snapshot as the only holder of the rows in memory.
+    let snapshot_of = |rows: usize, round: u8| {
+        let mut batch = WriteBatch::new();
+        for row in 0..rows {
+            batch.put(row.to_string(), vec![round; 256 << 10]);
+        }
+        eventually(|| client.write_blocking(&batch));
+        let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
+        client.admin().compact_blocking(.., |_| {}).unwrap();
+        snapshot
     };
-    eventually(|| holds(gone(), |count| *count >= 5));
-    assert_eq!(snapshots[0].get_blocking("a").unwrap().unwrap()[0], 0);
+    let round_of = |snapshot: &Snapshot| snapshot.get_blocking("0").map(|value| value.unwrap()[0]);
+
+    let report = snapshot_of(14, 0);
+    await_that("the report is charged", || cluster.engine(1).metrics().snapshot_view_bytes >= 3 << 20);
+    assert_eq!(round_of(&report), Ok(0));
+    let queries = Vec::from_iter((1..=7).map(|round| snapshot_of(8, round)));
+    await_that("a snapshot ends", || {
+        queries.iter().chain([&report]).any(|snapshot| round_of(snapshot).is_err())
+    });
+    assert_eq!(Vec::from_iter(queries.iter().map(round_of)), Vec::from_iter((1..=7).map(Ok)));
+    assert_eq!(round_of(&report), Err(ReadError::SnapshotGone));
 }
