@@ -54,6 +54,7 @@ use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::{Slot, Wait};
+use floe_core::transaction::SnapshotCache;
 pub use floe_core::transaction::Transaction;
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -91,6 +92,8 @@ pub struct Client {
     once: Option<Arc<ClientSession>>,
     /// Cannot be upgraded for a remote client, or after the engine has been dropped.
     local: Weak<LocalNode>,
+    /// Shared only among clients with the same backend, which also have the same role.
+    snapshot_cache: Arc<SnapshotCache>,
 }
 
 impl fmt::Debug for Client {
@@ -112,11 +115,24 @@ pub(crate) type Started = Result<Wait, Refusal>;
 
 impl Client {
     pub(crate) fn new(backend: Backend, timeout: Duration) -> Self {
-        Self { backend, timeout, consistency: Consistency::Linearizable, once: None, local: Weak::new() }
+        let consistency = Consistency::Linearizable;
+        Self { backend, timeout, consistency, once: None, local: Weak::new(), snapshot_cache: Arc::default() }
     }
 
-    pub(crate) fn embedded(shared: Arc<NodeHandle>, local: &Arc<LocalNode>, timeout: Duration) -> Self {
-        Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
+    pub(crate) fn embedded(
+        shared: Arc<NodeHandle>,
+        local: &Arc<LocalNode>,
+        snapshot_cache: Arc<SnapshotCache>,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            backend: Backend::Node(shared),
+            timeout,
+            consistency: Consistency::Linearizable,
+            once: None,
+            local: Arc::downgrade(local),
+            snapshot_cache,
+        }
     }
 
     /// Like [`Client::post`], but rejects a shard that does not exist, which would otherwise be searched for until
@@ -224,7 +240,13 @@ impl Client {
     }
 
     /// Builds a read request with this client's consistency.
-    pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, mut query: Query, is_keys_only: bool) -> Op {
+    pub(crate) fn read_request(
+        &self,
+        shard: ShardId,
+        range_epoch: u64,
+        mut query: Query,
+        is_keys_only: bool,
+    ) -> Op {
         if is_keys_only {
             query.set_keys_only();
         }

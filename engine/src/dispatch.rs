@@ -19,7 +19,7 @@ use floe_core::seam::Misrouted;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::Refusal;
+use floe_shard::{KeyRange, Refusal};
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -35,6 +35,10 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
     /// The published views that the caller may read, if the node is in its process.
     fn cells(&self) -> Option<&ReadCells> {
         None
+    }
+    /// See [`Port::readable_ranges`].
+    fn readable_ranges(&self, _denial: Option<&str>) -> Vec<KeyRange> {
+        vec![KeyRange::all()]
     }
     /// Sends one attempt. The response is delivered to `slot`, unless the request is rejected immediately.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
@@ -213,6 +217,10 @@ impl<S: RequestSink> Port for SinkPort<S> {
         cells
             .get_dated(key, clock::now)
             .inspect(|_| cells.served.count(floe_shard::request::Consistency::Linearizable))
+    }
+
+    fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {
+        self.0.readable_ranges(denial)
     }
 }
 

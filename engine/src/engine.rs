@@ -45,6 +45,7 @@ use floe_core::placement::ClusterStatus;
 use floe_core::protocol::codec::NodeStatus;
 use floe_core::protocol::control::Notice;
 use floe_core::seam::{Event, Failure, StartReport};
+use floe_core::transaction::SnapshotCache;
 use floe_core::worker::MachineFactory;
 use floe_directory::checkpoint_files::CheckpointFiles;
 use floe_directory::lock::LockError;
@@ -81,6 +82,8 @@ pub struct Engine {
     report: StartReport,
     bound: Option<SocketAddr>,
     local: Arc<LocalNode>,
+    /// Shared by the embedded clients. Its snapshots refer to `shared`, which therefore cannot own it.
+    snapshot_cache: Arc<SnapshotCache>,
     /// Serves remote clients. It is set from the end of startup until the node stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
     /// Owns the background threads of the durable stores. It outlives the cores.
@@ -245,6 +248,7 @@ impl Engine {
             report: StartReport::default(),
             bound: None,
             local,
+            snapshot_cache: Arc::default(),
             gateway: Mutex::default(),
             background: Mutex::new(background),
             running: Mutex::new(running),
@@ -371,7 +375,12 @@ impl Engine {
 
     /// Returns an embedded client for this node. It can be used from any thread and with any async runtime.
     pub fn client(&self) -> Client {
-        Client::embedded(self.shared.clone(), &self.local, self.local.tuner.timeout())
+        Client::embedded(
+            self.shared.clone(),
+            &self.local,
+            self.snapshot_cache.clone(),
+            self.local.tuner.timeout(),
+        )
     }
 
     /// Changes this node's settings at run time. Each change is a name and a value, as for [`Settings::set`], and
@@ -639,7 +648,7 @@ impl Drop for Engine {
             // The destructors would release the parent's lock, change its files, and wait for its threads.
             let owned = (take(self.running.get_mut()), take(self.background.get_mut()));
             let shared = (self.shared.clone(), self.checkpoints.clone(), self.local.clone());
-            return forget((owned, shared, self.gateway.get_mut().take()));
+            return forget((owned, shared, self.snapshot_cache.clone(), self.gateway.get_mut().take()));
         }
         self.stop();
     }

@@ -530,6 +530,20 @@ bugs! {
     RangesClippedSingly,
     /// A watch poll that parks in the same turn as a write advances the older polls past that write.
     ParkAdvancesOlderPolls,
+    /// An attempt of `read` gets the keys outside its snapshot from the leaders, instead of widening the snapshot.
+    OutsideKeysReadAtLeaders,
+    /// A read outside the snapshot does not fail the attempt of `read`, so a closure that ignores the error succeeds.
+    OutsideReadKeepsAttempt,
+    /// The snapshots of `read` never grow to all keys.
+    WideningNeverCoversAll,
+    /// The age of a shared snapshot counts from its response instead of its request.
+    SnapshotAgeFromResponse,
+    /// A call of `snapshot_all` shares the request in flight, however old that is.
+    JoinsRequestInFlight,
+    /// A scan of a snapshot does not become a condition of the commit.
+    SnapshotScanNotValidated,
+    /// A read of a snapshot that finds no row does not become a condition of the commit.
+    EmptySnapshotReadNotValidated,
 
     // --- the durable store, the disk calls and the start
     /// An SSTable is not synced before a table list refers to it.

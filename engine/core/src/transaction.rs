@@ -18,8 +18,8 @@ mod coordinator;
 mod tests;
 
 pub use client::{
-    AppendedKey, Caller, Conflict, ConflictReason, LimitUsage, RECHECKED_ROWS_MAX, Savepoint, Transaction,
-    TransactionPages, TransactionRows, TransactionScan, TransactionStream, TransactionUsage, Views,
-    checked_key, commit_outcome,
+    AppendedKey, Caller, Conflict, ConflictReason, LimitUsage, RECHECKED_ROWS_MAX, Savepoint, SnapshotCache,
+    Transaction, TransactionPages, TransactionRows, TransactionScan, TransactionStream, TransactionUsage,
+    Views, checked_key, commit_outcome,
 };
 pub use coordinator::{Coordinator, Service};

@@ -10,7 +10,7 @@ pub mod checks;
 pub mod compactions;
 pub mod held_views;
 pub mod read_cell;
-mod snapshots;
+pub(crate) mod snapshots;
 pub mod unlocked_reads;
 
 use crate::protocol::control::check::SHARDS_MAX;

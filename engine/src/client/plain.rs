@@ -75,7 +75,8 @@ impl Client {
                 remote.start_plain(get, deadline, key.len(), |buffer| buffer.extend_from_slice(key));
             return Call::shared(started.map_err(ReadError::from_refusal), decide);
         }
-        let request = self.read(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) }, false);
+        let request =
+            self.read_request(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) }, false);
         Call::new(self.start_read(request, deadline).map_err(ReadError::from_refusal), decide)
     }
 }

@@ -62,6 +62,7 @@ use self::lookups::Waiter;
 use self::routes::RequestTable;
 use crate::dispatch::RequestSink;
 use crate::mailbox::completions::Completion;
+use crate::tls::{Right, Role};
 use bytes::Bytes;
 use floe_core::features::Feature;
 use floe_core::op::{OP_BYTES, Op};
@@ -183,6 +184,16 @@ impl RequestSink for Remote {
 
     fn routing_table(&self) -> &RoutingTable {
         &self.lanes[0].0.routing_table
+    }
+
+    /// The role is normally in the client's own certificate. Only a node knows better: it gives a certificate without a
+    /// role its default one, and a connection keeps its role when the certificate is replaced.
+    fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {
+        let own_role = || self.lanes[0].0.connector.keyring.as_ref()?.own_role();
+        match denial.and_then(Role::of_denial).or_else(own_role) {
+            Some(role) => role.ranges(Right::Read).cloned().collect(),
+            None => vec![KeyRange::all()],
+        }
     }
 
     /// Queues a request for the most suitable node. The response is delivered to the slot.

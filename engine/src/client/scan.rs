@@ -217,7 +217,7 @@ impl Pages {
             reverse: self.reverse,
             view: self.view,
         };
-        self.client.read(descriptor.shard, descriptor.epoch.range, query, self.is_keys_only)
+        self.client.read_request(descriptor.shard, descriptor.epoch.range, query, self.is_keys_only)
     }
 
     fn next_shard(&self) -> Descriptor {
@@ -233,6 +233,9 @@ impl Pages {
             other => {
                 if matches!(other, Reply::Refused(Refusal::ViewGone)) {
                     self.view = None;
+                    if let Some(snapshot) = &self.snapshot {
+                        snapshot.on_view_gone();
+                    }
                 }
                 return Err(read_failure(other));
             }

@@ -54,6 +54,51 @@ impl Client {
         self.caller().transact_blocking(body)
     }
 
+    /// Runs `body` in a strictly serializable, read-only transaction that writers cannot make fail.
+    ///
+    /// The first attempt reads optimistically and costs the same as in [`Client::transact`]. After a conflict, the call
+    /// takes a [snapshot](Client::snapshot) of the shards that it has touched, and runs `body` on that. If `body` then
+    /// reads other keys, it runs again on a wider snapshot. The third widening covers all keys that the client's role
+    /// may read. The call never queues for keys, so writers wait only for the brief pause of a snapshot. A client
+    /// spaces these snapshots out, so under constant conflicts its calls take longer.
+    ///
+    /// In an attempt that cannot continue, reads fail with [`TransactError::Conflict`], and whatever `body` returns is
+    /// discarded. It should therefore have no side effects. No attempt starts after the client's timeout has passed.
+    /// A write makes the later reads and the call fail.
+    ///
+    /// ```no_run
+    /// # async fn is_consistent(client: floe::Client) -> Result<bool, floe::TransactError> {
+    /// use floe::ScanOptions;
+    /// client.read(|tx| async move {
+    ///     let users = tx.scan(ScanOptions::prefix("users/")).await?;
+    ///     let names = tx.scan(ScanOptions::prefix("names/")).await?;
+    ///     Ok(users.len() == names.len())
+    /// }).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The error that `body` returned from a consistent state, or [`TransactError::Read`] if no snapshot could be taken
+    /// in time. The call never fails with a conflict of its own reads.
+    pub async fn read<T, E, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, E>
+    where
+        F: Future<Output = Result<T, E>>,
+        E: From<TransactError>,
+    {
+        self.caller().read(&self.snapshot_cache, body).await
+    }
+
+    /// Blocking version of [`Client::read`]. `body` should use the transaction's blocking methods.
+    ///
+    /// # Errors
+    /// The same as for [`Client::read`].
+    pub fn read_blocking<T, E: From<TransactError>>(
+        &self,
+        body: impl FnMut(Transaction) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.caller().read_blocking(&self.snapshot_cache, body)
+    }
+
     /// Begins a transaction that you commit with [`Transaction::commit`], and that is not retried after a conflict.
     /// This call sends no request.
     pub fn begin(&self) -> Transaction {

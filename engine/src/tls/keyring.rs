@@ -127,6 +127,13 @@ impl Keyring {
         &self.default_role
     }
 
+    /// Returns the role in a client's own certificate, if it has a valid one.
+    pub(crate) fn own_role(&self) -> Option<Role> {
+        let state = self.state.lock();
+        let Holder::Client { role: Some(role), .. } = &state.loaded.own.holder else { return None };
+        role.parse().ok()
+    }
+
     /// Creates the cipher for an outgoing connection. Call [`Keyring::admit`] after the handshake.
     pub(crate) fn dialing(&self) -> Result<Cipher, TlsError> {
         self.refresh();

@@ -38,8 +38,14 @@ pub struct Role {
 }
 
 impl Role {
+    /// Returns the role that a node has named as its reason for denying a request.
+    pub(crate) fn of_denial(reason: &str) -> Option<Self> {
+        let (_, role) = reason.strip_suffix('`')?.rsplit_once("; its role is `")?;
+        role.parse().ok()
+    }
+
     /// Returns the ranges on which the role has `right` or a higher one.
-    fn ranges(&self, right: Right) -> impl Iterator<Item = &KeyRange> {
+    pub(crate) fn ranges(&self, right: Right) -> impl Iterator<Item = &KeyRange> {
         self.grants.iter().filter(move |grant| grant.0 >= right).map(|grant| &grant.1)
     }
 

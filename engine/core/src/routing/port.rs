@@ -6,7 +6,7 @@ use super::slot::Wait;
 use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
-use floe_shard::{Descriptor, LeaderRequest, Refusal, Route, Versioned};
+use floe_shard::{Descriptor, KeyRange, LeaderRequest, Refusal, Route, Versioned};
 use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
@@ -35,6 +35,12 @@ pub trait Port: Send + Sync {
     /// or if it cannot tell how old the row is.
     fn get_from_view(&self, _key: &[u8]) -> Option<DatedRow> {
         None
+    }
+
+    /// The ranges that the client's role may read. `denial` is the reason for which a node has just rejected keys that
+    /// an earlier result included.
+    fn readable_ranges(&self, _denial: Option<&str>) -> Vec<KeyRange> {
+        vec![KeyRange::all()]
     }
 }
 

@@ -14,6 +14,7 @@
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use floe_os::environment::len_limit;
+use floe_shard::transaction::Span;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -33,6 +34,14 @@ pub enum Position {
 }
 
 impl Position {
+    /// The position at which a read of the span starts.
+    pub(crate) fn of(span: &Span, reverse: bool) -> Self {
+        match span {
+            Span::Range(_, end) if reverse => Self::Below(end.to_bytes()),
+            Span::Key(start) | Span::Range(start, _) => Self::At(start.to_bytes()),
+        }
+    }
+
     pub fn is_within(&self, range: &KeyRange) -> bool {
         match self {
             Self::At(key) => range.contains(key),

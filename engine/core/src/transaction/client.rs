@@ -10,20 +10,28 @@
 //! | `reread` | repeats the reads whose locks were lost, for example in a split |
 //! | `queue_position` | the call's ticket and claims, which order it on contended keys |
 //! | `caller`, `views` | sends a commit; holds and renews a snapshot |
+//! | `snapshot_reads` | the reads of a transaction on a snapshot |
+//! | `read_call`, `snapshot_cache` | the loop of `read`; the snapshots that `snapshot_all` shares |
+//! | `coverage`, `pacer` | which keys the snapshots of those two calls cover, and how often they are taken |
 
 mod appends;
 mod caller;
 mod commit;
 mod conflict;
+mod coverage;
 mod deleted_ranges;
 mod interactive;
+mod pacer;
 mod queue_position;
+mod read_call;
 mod read_set;
 mod read_validator;
 mod reader;
 mod reread;
 mod retry;
 mod scan;
+mod snapshot_cache;
+mod snapshot_reads;
 mod views;
 mod write_set;
 mod writes;
@@ -33,6 +41,7 @@ pub use caller::{Caller, RECHECKED_ROWS_MAX, commit_outcome};
 pub use conflict::{Conflict, ConflictReason};
 pub use interactive::{Transaction, checked_key};
 pub use scan::{TransactionPages, TransactionRows, TransactionScan, TransactionStream};
+pub use snapshot_cache::SnapshotCache;
 pub use views::Views;
 pub use write_set::Savepoint;
 pub use writes::{LimitUsage, TransactionUsage};

@@ -7,7 +7,7 @@ use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Stamp};
 use std::collections::BTreeMap;
 
 /// The maximum number of ranges in one snapshot.
-const RANGES_MAX: usize = 256;
+pub(super) const RANGES_MAX: usize = 256;
 
 /// Why the ranges of a snapshot are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,10 +19,7 @@ pub(super) enum RangesError {
 }
 
 /// Sorts the ranges, drops empty ones, and merges those that overlap or touch.
-///
-/// # Errors
-/// There are too many ranges, or a bound is too long.
-pub(super) fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, RangesError> {
+pub(super) fn merged(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.retain(|range| range.end.is_empty() || range.start < range.end);
     ranges.sort_by(|one, other| one.start.cmp(&other.start));
     ranges.dedup_by(|next, last| {
@@ -32,6 +29,15 @@ pub(super) fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, Ran
         }
         touches
     });
+    ranges
+}
+
+/// Like [`merged`], for the ranges of a snapshot.
+///
+/// # Errors
+/// There are too many ranges, or a bound is too long.
+pub(super) fn normalized(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, RangesError> {
+    let ranges = merged(ranges);
     let longest = ranges.iter().map(|range| range.start.len().max(range.end.len())).max().unwrap_or(0);
     if longest > KEY_BYTES_MAX + 1 {
         return Err(RangesError::KeyTooLong(longest));

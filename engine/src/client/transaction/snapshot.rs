@@ -10,12 +10,14 @@ use floe_core::bounds::{KeyBounds, successor};
 use floe_core::op::HeldView;
 use floe_core::routing::task::block_on;
 use floe_core::transaction::{Transaction, Views, checked_key};
+use floe_raft::Nanos;
 use floe_shard::{CommandError, KeyRange, Row};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
-/// A consistent, read-only state of some key ranges across shards, created by [`Client::snapshot`]. Reads of other
-/// keys are rejected.
+/// A consistent, read-only state of some key ranges across shards, created by [`Client::snapshot`] or
+/// [`Client::snapshot_all`]. Reads of other keys are rejected.
 ///
 /// The snapshot lasts until its last clone, scan and transaction are dropped. It ends early if a node that holds a
 /// part of it stops, does not hear from this client for 30 s, or runs short of disk space or of memory for
@@ -55,6 +57,48 @@ impl Client {
     /// The same as for [`Client::snapshot`].
     pub fn snapshot_blocking(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
         block_on(self.snapshot(ranges), self.deadline()).unwrap_or(Err(ReadError::TimedOut))
+    }
+
+    /// Returns a snapshot of all keys that the client's role may read, for code that knows neither its keys in advance
+    /// nor how to run again, such as a SQL session.
+    ///
+    /// With a `max_age` of zero, the snapshot contains every write that was acknowledged before the call, so reading it
+    /// is strictly serializable. Concurrent calls share one snapshot that is requested after they all began.
+    ///
+    /// Otherwise the call may return a snapshot that was requested up to `max_age` earlier, and then sends no request.
+    /// Such a snapshot is consistent, but **it may miss the writes of that period, including this client's own**. A
+    /// client shares its snapshots with its clones, and the embedded clients of one engine share theirs.
+    ///
+    /// A new snapshot pauses the writers of all shards for about one round of consensus. The client takes one at a
+    /// time, and spaces them out while rows are being written, so you can call this for every query. It keeps the
+    /// latest one until that is too old for the calls so far, and for at most 30 s after the last call. Once a read has
+    /// failed with [`ReadError::SnapshotGone`], the next call gets a new snapshot.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// let snapshot = client.snapshot_all_blocking(Duration::from_secs(1))?;
+    /// if let Some(id) = snapshot.get_blocking("names/ann")? {
+    ///     assert!(snapshot.get_blocking([&b"users/"[..], &id].concat())?.is_some());
+    /// }
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ReadError`]. The call times out if any shard has no leader, or if any key stays locked. It is rejected as
+    /// busy if it needs a new snapshot while 1,024 different ones from earlier calls are still in use.
+    pub async fn snapshot_all(&self, max_age: Duration) -> Result<Snapshot, ReadError> {
+        let max_age_ns = max_age.as_nanos().try_into().unwrap_or(Nanos::MAX);
+        let views = self.caller().snapshot_all(&self.snapshot_cache, max_age_ns).await?;
+        Ok(Snapshot { client: self.clone(), views })
+    }
+
+    /// Blocking version of [`Client::snapshot_all`].
+    ///
+    /// # Errors
+    /// The same as for [`Client::snapshot_all`].
+    pub fn snapshot_all_blocking(&self, max_age: Duration) -> Result<Snapshot, ReadError> {
+        block_on(self.snapshot_all(max_age), self.deadline()).unwrap_or(Err(ReadError::TimedOut))
     }
 
     /// Reads the rows of a backup's checkpoint.
@@ -125,6 +169,37 @@ impl Snapshot {
     /// The transaction never conflicts. A write makes its later reads and its commit fail.
     pub fn begin(&self) -> Transaction {
         self.client.caller().begin_in(self.views.clone())
+    }
+
+    /// Returns a [`Transaction`] that reads this snapshot and may write. End it with [`Transaction::commit`].
+    ///
+    /// Its reads never conflict. Instead they become the conditions of the commit, which fails with a conflict if any
+    /// of their rows has been inserted, changed or deleted since the snapshot. A commit that writes is therefore
+    /// strictly serializable, however old the snapshot is. Without writes, it succeeds without a request. Reads must
+    /// stay within the snapshot's ranges, but writes may go anywhere. To retry, begin again on a newer snapshot.
+    ///
+    /// # Snapshot isolation
+    /// Reads through [`Transaction::unchecked`] see the same snapshot and the transaction's own writes, but are not
+    /// conditions of the commit. Neither are writes, so a transaction with only such reads never conflicts, and can
+    /// overwrite a change that it has not seen.
+    ///
+    /// For snapshot isolation, read through `unchecked`, and also get each key through the transaction itself *before*
+    /// you first write it. Scan a range likewise before you delete it. Of two transactions that write the same key, the
+    /// first to commit then wins. A key that was absent, and has since been inserted and deleted again, counts as
+    /// unchanged.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// let tx = client.snapshot_all_blocking(Duration::ZERO)?.begin_read_write();
+    /// let orders = tx.unchecked().count_blocking("orders/".."orders0")?; // New orders cause no conflict.
+    /// tx.get_blocking("report")?; // A concurrent write of the report does.
+    /// tx.put("report", orders.to_string());
+    /// tx.commit_blocking()?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    pub fn begin_read_write(&self) -> Transaction {
+        self.client.caller().begin_read_write_in(self.views.clone())
     }
 
     /// Reads a range into memory. The timeout applies to the whole scan.

@@ -45,6 +45,7 @@ pub(crate) enum PermitError {
     NotACore,
     #[error("{holder} lacks `{right}` on {keys}: use a client's certificate")]
     NodeLacksRight { holder: Holder, right: Right, keys: String },
+    /// Clients learn their role from the end of this text ([`Role::of_denial`]), so it must not change.
     #[error("{holder} lacks `{right}` on {keys}; its role is `{role}`")]
     RoleLacksRight { holder: Holder, right: Right, keys: String, role: Box<Role> },
 }
@@ -314,6 +315,14 @@ fn quoted(key: &[u8]) -> String {
 mod tests {
     use super::*;
     use floe_shard::{Descriptor, pre_split};
+
+    #[test]
+    fn client_learns_its_role_from_a_denial() {
+        let role: Role = r"read:a`/,write:b\x2c".parse().unwrap();
+        let permit = Permit::new(Holder::Client { name: "shop".into(), role: None }, &role).unwrap();
+        let denial = permit.check_range(Right::Read, &KeyRange::all()).unwrap_err();
+        assert_eq!(Role::of_denial(&denial.to_string()), Some(role));
+    }
 
     #[test]
     fn write_with_unknown_route_is_retried_instead_of_denied_or_allowed() {

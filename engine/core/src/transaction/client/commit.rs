@@ -19,8 +19,10 @@
 use super::Transaction;
 use super::caller::{checked, commit_outcome};
 use super::conflict::Conflict;
+use super::interactive::TransactionKind;
+use super::read_validator::UNLOCKED;
 use super::reader::Reader;
-use super::reread::reread_scans;
+use super::reread::{reread, reread_scans};
 use crate::error::{TransactError, WriteError};
 use crate::op::{QueueEntry, Reply, Transact, feature_of_batch};
 use crate::placement::ClusterFeature;
@@ -42,8 +44,8 @@ impl Transaction {
     /// A transaction without writes or required versions commits without a request. Afterwards its clones can no longer
     /// read or write, and committing one of them returns the same outcome.
     ///
-    /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
-    /// because the closure could still return an error, which promises that nothing was written.
+    /// Inside `Client::transact` and `Client::read` this is rejected and fails the whole call, because the closure
+    /// could still return an error, which promises that nothing was written.
     ///
     /// # Errors
     /// See [`TransactError`]. Nothing was written unless the error is [`WriteError::OutcomeUnknown`].
@@ -64,10 +66,14 @@ impl Transaction {
     fn check_may_commit(&self) -> Result<(), TransactError> {
         const MANAGED: &str = "`transact` commits when its closure returns `Ok`: remove the call to `commit`, or \
                                use `Client::begin`";
-        if !self.shared.is_managed || self.shared.state.lock().has_ended {
-            return Ok(());
-        }
-        Err(self.shared.state.lock().fail(WriteError::Refused(MANAGED.into()).into()))
+        const READ: &str = "`read` has nothing to commit: remove the call to `commit`";
+        let reason = match self.shared.kind {
+            TransactionKind::TransactAttempt => MANAGED,
+            TransactionKind::ReadAttempt => READ,
+            TransactionKind::ReadWrite | TransactionKind::ReadOnly => return Ok(()),
+        };
+        let mut state = self.shared.state.lock();
+        if state.has_ended { Ok(()) } else { Err(state.fail(WriteError::Refused(reason.into()).into())) }
     }
 
     /// Commits or aborts. The claims are released unless the attempt is going to be retried.
@@ -79,7 +85,7 @@ impl Transaction {
                 self.shared.state.lock().outcome.insert(outcome).clone()
             }
         };
-        if !self.shared.is_managed || outcome != Err(TransactError::Conflict) {
+        if !self.shared.kind.is_transact_attempt() || outcome != Err(TransactError::Conflict) {
             self.shared.reader.take_queue_position().leave(self.port());
         }
         outcome
@@ -125,7 +131,13 @@ impl Transaction {
         let reader = &*self.shared.reader;
         let deadline = self.deadline();
         // `transact` runs its closure again instead.
-        let mut resends_left = if self.shared.is_managed { 0 } else { RESENDS_MAX };
+        let mut resends_left = if self.shared.kind.is_transact_attempt() { 0 } else { RESENDS_MAX };
+        // Only the leaders validate so many rows, and they need locks, which reads from a snapshot do not have.
+        if self.shared.snapshot.is_some()
+            && reader.state.lock().reads.scanned_rows() > reader.caller.rechecked_rows_max
+        {
+            Box::pin(reread(reader, vec![UNLOCKED], deadline)).await?;
+        }
         // The number of the last failure that was validated. It also stands for those before it, which ends the loop.
         let mut confirmed = None;
         loop {
@@ -177,7 +189,7 @@ impl Transaction {
         let mut read_state = read_state.lock();
         // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
         // and aborting its parts.
-        if self.shared.is_managed
+        if self.shared.kind.is_transact_attempt()
             && !read_state.queue_position.has_ticket()
             && let Some(conflict) = read_state.expected_conflict()
         {

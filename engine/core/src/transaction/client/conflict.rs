@@ -32,6 +32,10 @@ pub enum ConflictReason {
     Overtaken,
     /// The application called `Transaction::retry`.
     Requested,
+    /// Inside `Client::read`, the closure has read keys that the attempt's snapshot does not cover.
+    OutsideSnapshot,
+    /// Inside `Client::read`, the attempt's snapshot has ended early.
+    SnapshotGone,
 }
 
 impl Conflict {
@@ -53,6 +57,10 @@ impl fmt::Display for Conflict {
         let keys = self.keys.as_ref().map(|keys| (escape(&keys.start), escape(&keys.end)));
         match (self.reason, keys) {
             (ConflictReason::Requested, _) => write!(f, "the application asked for a retry"),
+            (ConflictReason::SnapshotGone, _) => write!(f, "the snapshot has ended"),
+            (ConflictReason::OutsideSnapshot, Some((start, _))) => {
+                write!(f, "the read at key \"{start}\" is outside the snapshot")
+            }
             (ConflictReason::KeyChanged, Some((key, _))) => write!(f, "key \"{key}\" has changed"),
             (ConflictReason::RangeChanged, Some((start, end))) => {
                 write!(f, "the range \"{start}\"..\"{end}\" has changed")

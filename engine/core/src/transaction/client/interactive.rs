@@ -1,10 +1,11 @@
 //! [`Transaction`], the public handle of an interactive transaction, with its reads.
 //!
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. Its other
-//! methods are in `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs` and `retry.rs`.
+//! methods are in `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs`, `retry.rs` and `snapshot_reads.rs`.
 
 use super::Caller;
 use super::conflict::Conflict;
+use super::coverage::ReadableSnapshot;
 use super::queue_position::QueuePosition;
 use super::reader::{ReadMode, Reader};
 use super::views::Views;
@@ -22,7 +23,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::sync::Arc;
 
-/// A strictly serializable transaction on any keys, created by `Client::transact` or `Client::begin`.
+/// A strictly serializable transaction on any keys, created by `Client::transact`, `Client::read` or `Client::begin`.
+/// A `Snapshot` can also begin one, which reads that snapshot.
 ///
 /// Its reads see one consistent state of the cluster, plus its own writes. They are linearizable regardless of the
 /// client's consistency setting. Its writes are buffered in this process until it commits. The client's timeout
@@ -37,16 +39,44 @@ use std::sync::Arc;
 pub struct Transaction {
     pub(super) shared: Arc<SharedTransaction>,
     /// The read mode of this handle. Other handles of the same transaction may differ.
-    mode: ReadMode,
+    pub(super) mode: ReadMode,
+}
+
+/// Whether a transaction may write, and who ends it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TransactionKind {
+    /// The application commits it.
+    ReadWrite,
+    /// It reads a snapshot, and cannot write.
+    ReadOnly,
+    /// It belongs to `Client::transact`, so the application must not commit it.
+    TransactAttempt,
+    /// It belongs to `Client::read`, and cannot write.
+    ReadAttempt,
+}
+
+impl TransactionKind {
+    pub(super) fn is_read_only(self) -> bool {
+        matches!(self, Self::ReadOnly | Self::ReadAttempt)
+    }
+
+    pub(super) fn is_transact_attempt(self) -> bool {
+        self == Self::TransactAttempt
+    }
+
+    pub(super) fn is_read_attempt(self) -> bool {
+        self == Self::ReadAttempt
+    }
 }
 
 pub(super) struct SharedTransaction {
     pub(super) reader: Arc<Reader>,
-    /// If set, the transaction reads this snapshot instead of asking the leaders, and cannot write.
+    /// If set, the transaction reads this snapshot instead of asking the leaders.
     pub(super) snapshot: Option<Arc<Views>>,
-    /// The transaction belongs to `Client::transact`, so the application must not commit it.
-    pub(super) is_managed: bool,
-    /// Why the previous attempt of `Client::transact` failed.
+    /// In an attempt of `Client::read` on a snapshot, the ranges that a wider snapshot could cover.
+    pub(super) readable: Vec<KeyRange>,
+    pub(super) kind: TransactionKind,
+    /// Why the call's previous attempt failed.
     pub(super) previous_conflict: Option<Conflict>,
     pub(super) state: Mutex<WriteState>,
 }
@@ -88,6 +118,13 @@ impl WriteState {
         }
     }
 
+    /// Ends a transaction that has nothing to commit, or returns why it has failed.
+    pub(super) fn end_without_writes(&mut self) -> Result<(), TransactError> {
+        self.check_can_continue().map_err(|failure| self.fail(failure))?;
+        self.has_ended = true;
+        Ok(())
+    }
+
     /// Fails the transaction permanently, unless it has already failed or ended. Returns what its calls now fail with.
     pub(super) fn fail(&mut self, failure: TransactError) -> TransactError {
         match self.check_is_open() {
@@ -107,6 +144,31 @@ impl Caller {
     pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
         Transaction::new(SharedTransaction {
             snapshot: Some(snapshot),
+            kind: TransactionKind::ReadOnly,
+            ..self.shared(QueuePosition::default())
+        })
+    }
+
+    /// Begins a transaction that reads a snapshot, and whose reads become the conditions of its commit.
+    pub fn begin_read_write_in(self, snapshot: Arc<Views>) -> Transaction {
+        Transaction::new(SharedTransaction {
+            snapshot: Some(snapshot),
+            ..self.shared(QueuePosition::default())
+        })
+    }
+
+    /// Begins an attempt of `Client::read`. Without a snapshot, it reads optimistically.
+    pub(super) fn begin_read_attempt(
+        self,
+        snapshot: Option<ReadableSnapshot>,
+        previous_conflict: Option<Conflict>,
+    ) -> Transaction {
+        let (snapshot, readable) = snapshot.map(|taken| (taken.views, taken.readable)).unzip();
+        Transaction::new(SharedTransaction {
+            snapshot,
+            readable: readable.unwrap_or_default(),
+            kind: TransactionKind::ReadAttempt,
+            previous_conflict,
             ..self.shared(QueuePosition::default())
         })
     }
@@ -117,14 +179,19 @@ impl Caller {
         position: QueuePosition,
         previous_conflict: Option<Conflict>,
     ) -> Transaction {
-        Transaction::new(SharedTransaction { is_managed: true, previous_conflict, ..self.shared(position) })
+        Transaction::new(SharedTransaction {
+            kind: TransactionKind::TransactAttempt,
+            previous_conflict,
+            ..self.shared(position)
+        })
     }
 
     fn shared(self, queue_position: QueuePosition) -> SharedTransaction {
         SharedTransaction {
             reader: Reader::new(self, queue_position),
             snapshot: None,
-            is_managed: false,
+            readable: Vec::new(),
+            kind: TransactionKind::ReadWrite,
             previous_conflict: None,
             state: Mutex::default(),
         }
@@ -230,8 +297,11 @@ impl Transaction {
         let stored = if keys.is_empty() {
             Vec::new()
         } else if let Some(views) = &self.shared.snapshot {
-            views.get_many(self.port(), &keys, self.deadline()).await?
+            Box::pin(self.snapshot_values(views, &keys)).await?
         } else {
+            if self.mode == ReadMode::Unchecked {
+                self.on_touched(keys.iter().cloned().map(Span::Key));
+            }
             self.fail_on_conflict(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?
         };
         debug_assert_eq!(stored.len(), keys.len(), "each key must get a result");
@@ -258,12 +328,14 @@ impl Transaction {
     /// attempt usually succeeds even on a contended key.
     ///
     /// Later writers of the key wait until the transaction ends or has been idle for a second. This is not a lock:
-    /// the commit can still conflict, for example after a leader change.
+    /// the commit can still conflict, for example after a leader change. On a snapshot and inside `Client::read`, this
+    /// is the same as [`Transaction::get`].
     ///
     /// # Errors
     /// The same as for [`Transaction::get`].
     pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
-        Self { mode: ReadMode::ForUpdate, ..self.clone() }.get(key).await
+        let mode = if self.shared.kind.is_read_only() { ReadMode::Checked } else { ReadMode::ForUpdate };
+        Self { mode, ..self.clone() }.get(key).await
     }
 
     /// Blocking version of [`Transaction::get_for_update`].
@@ -278,6 +350,9 @@ impl Transaction {
     ///
     /// Such reads see the transaction's own writes and the latest committed rows, which may be inconsistent with
     /// its other reads. They do not become conditions of the commit, so they never cause a conflict.
+    ///
+    /// In a transaction on a snapshot, they read that snapshot like all other reads. They are then consistent with
+    /// those, but their rows may have changed by the time of the commit.
     #[must_use]
     pub fn unchecked(&self) -> Self {
         Self { mode: ReadMode::Unchecked, ..self.clone() }
@@ -371,6 +446,11 @@ impl Transaction {
             Span::from(piece)
         };
 
+        // A scan without a limit is going to read the rest of its range too, even if this attempt fails before that.
+        if u32::try_from(limit).is_err() {
+            self.on_touched([piece.clone()]);
+        }
+
         // Whether a mutated row still exists may depend on its stored value.
         let is_keys_only = read_options.is_keys_only && !self.state()?.writes.has_mutations();
         let read_options = &Reads { is_keys_only, ..read_options.clone() };
@@ -393,9 +473,13 @@ impl Transaction {
         deadline: Nanos,
     ) -> Result<Page, TransactError> {
         match &self.shared.snapshot {
-            Some(views) => Ok(views.page(self.port(), &span, read_options, deadline)?.await?),
+            Some(views) => Box::pin(self.snapshot_page(views, span, read_options, deadline)).await,
             None => {
-                self.fail_on_conflict(self.shared.reader.page(span, read_options, self.mode, deadline).await)
+                let page = self.shared.reader.page(span, read_options, self.mode, deadline).await;
+                if self.mode == ReadMode::Unchecked {
+                    self.on_touched(page.iter().map(|page| page.covered.clone()));
+                }
+                self.fail_on_conflict(page)
             }
         }
     }

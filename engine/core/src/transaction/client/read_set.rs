@@ -53,6 +53,10 @@ impl ReadSet {
         self.bytes
     }
 
+    pub(super) fn scanned_rows(&self) -> usize {
+        self.scanned_rows
+    }
+
     pub(super) fn spans(&self) -> impl Iterator<Item = &Span> {
         self.by_span.keys()
     }

@@ -177,6 +177,13 @@ impl ReadValidator {
         true
     }
 
+    /// Records a read from a snapshot. It has no lock and an empty interval, so the next round repeats it.
+    pub(super) fn add_outdated(&mut self, span: &Span) {
+        if self.locks.first().is_none_or(|(id, _)| *id != UNLOCKED) {
+            self.locks.insert(0, (UNLOCKED, LockValidity::new(span.clone())));
+        }
+    }
+
     /// Requires all reads so far to be still valid now, as if a row had just been read that was written this moment.
     pub(super) fn require_valid_at(&mut self, now: Nanos) {
         self.valid_from = self.tick(now);
@@ -274,13 +281,13 @@ impl ReadValidator {
         self.locks.retain(|(_, lock)| !matches!(&lock.first, Span::Key(key) if is_written(key)));
     }
 
-    /// The shards in which the attempt may hold a lock, each listed once.
-    pub(super) fn locked_shards(&self) -> impl Iterator<Item = Route> {
+    /// Forgets all locks, and returns the shards in which the attempt may hold one, each listed once.
+    pub(super) fn take_locked_shards(&mut self) -> impl Iterator<Item = Route> + use<> {
         let mut last = None;
-        self.locks
-            .iter()
+        std::mem::take(&mut self.locks)
+            .into_iter()
             .filter(|(id, _)| *id != UNLOCKED)
-            .map(|((route, _), _)| *route)
+            .map(|((route, _), _)| route)
             .filter(move |route| last.replace(*route) != Some(*route))
     }
 }

@@ -75,6 +75,8 @@ pub(super) struct ReadState {
     pub(super) reads: ReadSet,
     pub(super) read_validator: ReadValidator,
     pub(super) queue_position: QueuePosition,
+    /// In an attempt of `Client::read`, the spans that its next snapshot must cover in addition to `reads`.
+    pub(super) touched: Vec<Span>,
     /// A read whose rows a queued call is about to write, so that a commit would most likely fail.
     claimed: Option<Span>,
     /// The first conflict that was found.
@@ -276,7 +278,7 @@ impl Reader {
             if sent.is_empty()
                 && let Some((in_gap, _)) = wanted.last()
             {
-                let lookup = port.look_up(position(in_gap, options.reverse), deadline);
+                let lookup = port.look_up(Position::of(in_gap, options.reverse), deadline);
                 lookup.await.outcome().map_err(read_failure)?;
             }
 
@@ -300,7 +302,7 @@ impl Reader {
                     }
                     Err(failure) => {
                         let (first_span, _) = &requested[0];
-                        port.refresh_route(&position(first_span, options.reverse), failure, deadline)
+                        port.refresh_route(&Position::of(first_span, options.reverse), failure, deadline)
                             .map_err(read_failure)?;
                         needs_backoff = true;
                         Vec::new()
@@ -428,6 +430,15 @@ impl Reader {
         Some(pages)
     }
 
+    /// Records a page that was read from a snapshot. It has no lock, and may already be outdated.
+    pub(super) fn add_snapshot_page(&self, page: &Page) {
+        let mut state = self.state.lock();
+        state.read_validator.add_outdated(&page.covered);
+        if let Err(conflict) = state.reads.add_page(page, UNLOCKED) {
+            state.on_conflict(conflict);
+        }
+    }
+
     /// Checks that all reads so far are still valid, and adds the versions of these keys to the read set.
     pub(super) async fn revalidate_with(
         self: &Arc<Self>,
@@ -535,30 +546,28 @@ impl Reader {
     pub(super) fn take_queue_position(&self) -> QueuePosition {
         std::mem::take(&mut self.state.lock().queue_position)
     }
-}
 
-impl Drop for Reader {
-    fn drop(&mut self) {
-        // Nobody waits for these requests. If one is lost, the leader expires the claim or lock.
+    /// Releases the attempt's optimistic locks. No read may be returned to the application afterwards.
+    pub(super) fn release_locks(&self) {
         let port = &*self.caller.port;
         let reader = self.id;
-        self.take_queue_position().leave(port);
-        for route in self.state.get_mut().read_validator.locked_shards() {
+        let locked_shards = self.state.lock().read_validator.take_locked_shards();
+        for route in locked_shards {
             port.send_to_leader(route, LeaderRequest::Release { reader }, port.now() + BACKGROUND_TIMEOUT_NS);
         }
     }
 }
 
-/// The position at which a read of the span starts, for routing.
-fn position(span: &Span, reverse: bool) -> Position {
-    match span {
-        Span::Range(_, end) if reverse => Position::Below(end.to_bytes()),
-        Span::Key(start) | Span::Range(start, _) => Position::At(start.to_bytes()),
+impl Drop for Reader {
+    fn drop(&mut self) {
+        // Nobody waits for these requests. If one is lost, the leader expires the claim or lock.
+        self.take_queue_position().leave(&*self.caller.port);
+        self.release_locks();
     }
 }
 
 fn shard_of<'a>(map: &'a ShardMap, span: &Span, reverse: bool) -> Option<&'a Descriptor> {
-    if reverse { position(span, reverse).entry_in(map) } else { map.locate(span.start()) }
+    if reverse { Position::of(span, reverse).entry_in(map) } else { map.locate(span.start()) }
 }
 
 /// Whether a page covers the beginning of the requested span, and contains only rows that it covers. Without this

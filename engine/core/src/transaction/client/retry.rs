@@ -9,6 +9,7 @@ use crate::error::TransactError;
 use crate::routing::port::Backoff;
 use crate::routing::task::block_on;
 use floe_raft::Nanos;
+use floe_shard::transaction::Span;
 
 impl Caller {
     /// Runs `body` in a transaction, and retries it after each conflict until the deadline.
@@ -54,7 +55,7 @@ impl Caller {
 }
 
 /// Combines the closure's result with that of ending its transaction. The closure's own error takes precedence.
-fn final_result<T, E: From<TransactError>>(
+pub(super) fn final_result<T, E: From<TransactError>>(
     body: Result<T, E>,
     ended: Result<(), TransactError>,
 ) -> Result<T, E> {
@@ -71,7 +72,8 @@ impl Transaction {
         if has_conflicted { self.shared.reader.state.lock().conflict.clone() } else { None }
     }
 
-    /// Inside `Client::transact`, returns why the previous attempt failed, or `None` in the first attempt.
+    /// Inside `Client::transact` or `Client::read`, returns why the previous attempt failed, or `None` in the first
+    /// attempt.
     pub fn previous_conflict(&self) -> Option<&Conflict> {
         self.shared.previous_conflict.as_ref()
     }
@@ -80,12 +82,16 @@ impl Transaction {
     ///
     /// `Client::transact` then runs the closure again after a short random pause, until the client's timeout. Unlike
     /// after a real conflict, the call does not queue for its keys, so it does not hold back a writer that it is
-    /// waiting for.
+    /// waiting for. `Client::read` does the same, and reads optimistically again.
     #[must_use = "return the error from the closure"]
     pub fn retry(&self) -> TransactError {
+        self.fail_with(ConflictReason::Requested, None)
+    }
+
+    /// Fails the transaction with a conflict, and returns the error for the application.
+    pub(super) fn fail_with(&self, reason: ConflictReason, span: Option<&Span>) -> TransactError {
         let failure = self.shared.state.lock().fail(TransactError::Conflict);
-        let conflict = Conflict { reason: ConflictReason::Requested, keys: None };
-        self.shared.reader.state.lock().on_conflict(conflict);
+        self.shared.reader.state.lock().on_conflict(Conflict { reason, keys: span.map(Span::to_range) });
         failure
     }
 

@@ -9,6 +9,7 @@ use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
 use crate::routing::port::Port;
+use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn};
 use crate::transaction::common::{by_node, normalized, release_views};
@@ -18,11 +19,13 @@ use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, SmallBytes, Span};
 use floe_shard::{
-    Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Rest, ShardId, UnknownReason,
-    ViewId,
+    Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Refusal, Rest, ShardId,
+    UnknownReason, ViewId,
 };
 use parking_lot::Mutex;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 /// The renewal interval. It is short enough that several renewals in a row may be lost.
@@ -38,26 +41,40 @@ pub struct Views {
     /// The snapshot's id, and the port for renewing and releasing it. `None` for a backup, which manages its
     /// checkpoints itself.
     lease: Option<(u128, Arc<dyn Port>)>,
+    /// A read has found one of the views gone.
+    is_gone: AtomicBool,
+    is_released: AtomicBool,
 }
 
 impl Caller {
     /// Takes a snapshot.
     pub async fn snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
+        let ranges = normalized(ranges).map_err(|error| ReadError::Refused(error.to_string()))?;
+        let deadline = self.deadline();
+        self.snapshot_by(ranges, deadline).await
+    }
+
+    /// Like [`Caller::snapshot`], but sends the ranges as they are, without merging those that touch.
+    pub(super) async fn snapshot_by(
+        self,
+        ranges: Vec<KeyRange>,
+        deadline: Nanos,
+    ) -> Result<Arc<Views>, ReadError> {
         // A task receives the response, so that the views are released even if this future has been dropped by then.
         let taken = Arc::new(Promise::default());
         let result = Arc::clone(&taken);
-        spawn(async move { result.fulfill(Mutex::new(Some(self.take_snapshot(ranges).await))) });
+        spawn(async move { result.fulfill(Mutex::new(Some(self.take_snapshot(ranges, deadline).await))) });
         taken.wait().await.lock().take().expect("only this future takes the result")
     }
 
-    async fn take_snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
-        let ranges = normalized(ranges).map_err(|error| ReadError::Refused(error.to_string()))?;
-        let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
-        let (id, held) = match self.send_with_retries(&request, self.deadline()).await {
+    async fn take_snapshot(self, spans: Vec<KeyRange>, deadline: Nanos) -> Result<Arc<Views>, ReadError> {
+        let ranges = normalized(spans.clone()).map_err(|error| ReadError::Refused(error.to_string()))?;
+        let request = Op::Snapshot { spans: spans.into_iter().map(Span::from).collect(), backup: None };
+        let (id, held) = match self.send_with_retries(&request, deadline).await {
             Ok(Reply::Snapshot(snapshot)) => *snapshot,
             other => return Err(read_failure(other.err().unwrap_or(Reply::MISMATCHED))),
         };
-        let views = Arc::new(Views { ranges, held, lease: Some((id, self.port)) });
+        let views = Views::new(ranges, held, Some((id, self.port)));
         spawn(renew(Arc::downgrade(&views)));
         Ok(views)
     }
@@ -75,9 +92,39 @@ async fn renew(views: Weak<Views>) {
 }
 
 impl Views {
+    fn new(ranges: Vec<KeyRange>, held: Vec<HeldView>, lease: Option<(u128, Arc<dyn Port>)>) -> Arc<Self> {
+        Arc::new(Self { ranges, held, lease, is_gone: false.into(), is_released: false.into() })
+    }
+
+    pub(super) fn port(&self) -> Option<&dyn Port> {
+        self.lease.as_ref().map(|(_, port)| &**port)
+    }
+
+    /// The shards, each with the log index of its view.
+    pub(super) fn shard_states(&self) -> Vec<(u64, u64)> {
+        self.held.iter().map(|view| (view.shard, view.index)).collect()
+    }
+
+    /// Records that a read has found one of the views gone, so that the snapshot is no longer shared.
+    pub fn on_view_gone(&self) {
+        self.is_gone.store(true, Relaxed);
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        self.is_gone.load(Relaxed)
+    }
+
+    /// Releases the views without waiting for the last handle to be dropped.
+    pub(super) fn release(&self) {
+        if let Some((id, port)) = &self.lease
+            && !self.is_released.swap(true, Relaxed)
+        {
+            release_views(&**port, *id, &self.held, false);
+        }
+    }
+
     fn sleep_until_renewal(&self) -> Option<Wait> {
-        let (_, port) = self.lease.as_ref()?;
-        Some(port.sleep(RENEW_NS))
+        if self.is_released.load(Relaxed) { None } else { Some(self.port()?.sleep(RENEW_NS)) }
     }
 
     fn send_renewals(&self) {
@@ -88,7 +135,14 @@ impl Views {
     }
 
     pub fn of_checkpoint(checkpoint: HeldView) -> Arc<Self> {
-        Arc::new(Self { ranges: vec![checkpoint.span.to_range()], held: vec![checkpoint], lease: None })
+        Self::new(vec![checkpoint.span.to_range()], vec![checkpoint], None)
+    }
+
+    /// Returns the part of a span that a read covers before it leaves the snapshot, or `None` if it starts outside.
+    pub(super) fn leading_part(&self, span: &Span, reverse: bool) -> Option<Span> {
+        let start = Position::of(span, reverse);
+        let range = self.ranges.iter().find(|range| start.is_within(range))?;
+        if span.is_within(range) { Some(span.clone()) } else { span.clip(range).map(Span::from) }
     }
 
     /// Returns the shard and the view in which a scan of this range starts.
@@ -122,17 +176,18 @@ impl Views {
 
     /// Requests one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only
     /// flag.
-    pub(super) fn page(
-        &self,
+    pub(super) fn page<'a>(
+        &'a self,
         port: &dyn Port,
         span: &Span,
         options: &Reads,
         deadline: Nanos,
-    ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<>, ReadError> {
+    ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<'a>, ReadError> {
         let Reads { limit, reverse, is_keys_only, .. } = *options;
         let (Descriptor { shard, range, .. }, view) = self.first_view_of(&span.to_range(), reverse)?;
         let requested = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         let KeyRange { start, end } = requested.clone();
+        let covered = if let Span::Key(_) = span { span.clone() } else { requested.into() };
         // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
         let mut query =
             Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
@@ -144,7 +199,11 @@ impl Views {
         Ok(async move {
             match reply.await {
                 Reply::Rows { rows, rest } => {
-                    Ok(Page::new(requested.into(), reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
+                    Ok(Page::new(covered, reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
+                }
+                Reply::Refused(Refusal::ViewGone) => {
+                    self.on_view_gone();
+                    Err(ReadError::SnapshotGone)
                 }
                 other => Err(read_failure(other)),
             }
@@ -159,11 +218,25 @@ impl Views {
         deadline: Nanos,
     ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
         let mut values = Vec::with_capacity(keys.len());
+        let take = |mut page: Page| values.push(page.rows.pop().map(|(.., value)| value));
+        self.read_keys(port, keys, deadline, take).await?;
+        Ok(values)
+    }
+
+    /// Reads many keys, and passes their pages to `take` in the order of the keys.
+    pub(super) async fn read_keys(
+        &self,
+        port: &dyn Port,
+        keys: &[SmallBytes],
+        deadline: Nanos,
+        mut take: impl FnMut(Page),
+    ) -> Result<(), ReadError> {
+        let mut taken = 0;
         let mut window = len_limit(GETS_MAX);
-        while values.len() < keys.len() {
+        while taken < keys.len() {
             let request_key =
                 |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
-            let pages = Vec::from_iter(keys[values.len()..].iter().take(window).map(request_key));
+            let pages = Vec::from_iter(keys[taken..].iter().take(window).map(request_key));
             let mut is_busy = false;
             for page in pages {
                 match page?.await {
@@ -174,19 +247,20 @@ impl Views {
                         is_busy = true;
                         window = window.div_ceil(4);
                     }
-                    page => values.push(page?.rows.pop().map(|(.., value)| value)),
+                    page => {
+                        take(page?);
+                        taken += 1;
+                    }
                 }
             }
         }
-        Ok(values)
+        Ok(())
     }
 }
 
 impl Drop for Views {
     fn drop(&mut self) {
-        if let Some((id, port)) = &self.lease {
-            release_views(&**port, *id, &self.held, false);
-        }
+        self.release();
     }
 }
 

@@ -14,7 +14,8 @@ use floe_shard::transaction::{
 use floe_shard::{ADDITIONS_MAX, CommandError, Data, KEY_BYTES_MAX, KeyRange};
 use std::collections::BTreeMap;
 
-const READ_ONLY: &str = "a snapshot transaction is read-only: use `Client::transact` to write";
+const READ_ONLY: &str =
+    "the transaction is read-only: use `Client::transact` or `Snapshot::begin_read_write` to write";
 
 /// How much of each of its limits a transaction uses, returned by [`Transaction::usage`]. The limits apply only if the
 /// transaction writes.
@@ -232,7 +233,7 @@ impl Transaction {
         let mut state = self.shared.state.lock();
         if state.check_can_continue().is_err() {
             state.on_write_dropped();
-        } else if self.shared.snapshot.is_some() {
+        } else if self.shared.kind.is_read_only() {
             state.writes.reject(WriteError::Refused(READ_ONLY.into()).into());
         } else {
             write(&mut state.writes);
@@ -242,7 +243,7 @@ impl Transaction {
     }
 
     fn try_buffer(&self, write: impl FnOnce(&mut WriteSet)) -> Result<(), TransactError> {
-        if self.shared.snapshot.is_some() {
+        if self.shared.kind.is_read_only() {
             return Err(WriteError::Refused(READ_ONLY.into()).into());
         }
         self.shared.reader.maybe_renew();
