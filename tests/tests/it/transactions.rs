@@ -7,8 +7,11 @@ mod kills;
 mod layers;
 mod mutations;
 mod outcomes;
+mod read_calls;
 mod reading;
 mod restores;
+mod shared_snapshots;
+mod snapshot_writes;
 mod stuck_locks;
 mod unattended_backups;
 mod unlocked_reads;
@@ -20,10 +23,12 @@ use crate::fixture::{
 use floe::testing::Cluster;
 use floe::{
     Bytes, Client, CommandError, CommitOutcome, Engine, KeyRange, ReadError, Row, ScanOptions, TransactError,
-    WriteBatch, WriteError,
+    Transaction, WriteBatch, WriteError,
 };
 use floe_checker::random::Random;
 use std::collections::BTreeMap;
+use std::sync::mpsc::{self, TryRecvError};
+use std::thread;
 use std::time::Duration;
 
 fn cluster(nodes: u64, store: &str) -> Cluster {
@@ -40,6 +45,39 @@ fn all_rows(client: &Client) -> Vec<(Bytes, Bytes)> {
 
 fn number(value: &[u8]) -> i64 {
     str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+fn total(rows: Vec<Row>) -> i64 {
+    rows.iter().map(|row| number(&row.value.value)).sum()
+}
+
+/// Runs `test` while another thread keeps moving amounts between counters in four shards. Their total stays 0.
+fn beside_transfers(client: &Client, test: impl FnOnce()) {
+    let client = client.exactly_once();
+    let mut transfer = WriteBatch::new();
+    transfer.add("a", 3).add("h", -1).add("o", -1).add("z", -1);
+    let run = move || client.write_across_blocking(&transfer).unwrap().committed().unwrap();
+    run();
+    thread::scope(|scope| {
+        // A panic drops the sender too.
+        let (_running, stop) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while stop.try_recv() == Err(TryRecvError::Empty) {
+                run();
+            }
+        });
+        test();
+    });
+}
+
+/// Makes the first attempt of a call conflict, by reading a key before and after a put.
+pub fn conflict_once(tx: &Transaction, writer: &Client, key: &str) -> Result<(), TransactError> {
+    if tx.previous_conflict().is_some() {
+        return Ok(());
+    }
+    tx.get_blocking(key)?;
+    writer.exactly_once().put_blocking(key, "").unwrap();
+    Err(tx.get_blocking(key).expect_err("the key has changed"))
 }
 
 #[test]

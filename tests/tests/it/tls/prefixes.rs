@@ -3,11 +3,13 @@
 
 use super::{Ca, connect};
 use crate::fixture::NamedCounters;
+use crate::transactions::conflict_once;
 use floe::machine::Machines;
 use floe::watch::Event;
-use floe::{Engine, KeyRange, Mutation, ScanOptions, WriteBatch, WriteError};
+use floe::{Engine, KeyRange, Mutation, ReadError, ScanOptions, TransactError, WriteBatch, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
+use std::time::Duration;
 
 #[test]
 fn dropped_scan_releases_its_view_under_prefix_role() {
@@ -21,6 +23,43 @@ fn dropped_scan_releases_its_view_under_prefix_role() {
         assert!(client.pages(ScanOptions::prefix("shop/")).next_blocking().unwrap().unwrap().len() < 3);
     }
     engine.client().snapshot_blocking(&[KeyRange::all()]).unwrap();
+}
+
+/// The first prefix has five shards, so `read` widens its snapshot until it covers all that the role may read.
+#[test]
+fn read_and_snapshot_all_cover_only_the_prefixes_of_their_role() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    let keys = ["shop/1", "shop/2", "shop/3", "shop/4", "shop/5", "prices/1"];
+    engine.client().split_all_blocking(&keys[1..5]).unwrap();
+    for key in keys.iter().chain(&["staff/1"]) {
+        engine.client().put_blocking(key, "").unwrap();
+    }
+    let client = connect(&engine, &ca.client("shop", Some("write:shop/,read:prices/")));
+    let read = |keys: &[&str]| {
+        client.read_blocking(|tx| {
+            conflict_once(&tx, &client, "shop/1")?;
+            keys.iter().map(|key| tx.get_blocking(key)).collect::<Result<Vec<_>, _>>()
+        })
+    };
+    assert_eq!(read(&keys), Ok(vec![Some("".into()); keys.len()]));
+    for keys in [&["staff/1"][..], &[&keys[..], &["staff/1"]].concat()] {
+        let denied = read(keys);
+        assert!(matches!(denied, Err(TransactError::Read(ReadError::Denied(_)))), "{denied:?}");
+    }
+
+    let snapshot = client.snapshot_all_blocking(Duration::ZERO).unwrap();
+    assert_eq!(snapshot.get_many_blocking(keys), Ok(vec![Some("".into()); keys.len()]));
+    assert!(
+        snapshot.get_blocking("staff/1").is_err() && snapshot.scan_blocking(ScanOptions::default()).is_err()
+    );
+    let commits = ["shop/2", "prices/2"].map(|key| {
+        let tx = snapshot.begin_read_write();
+        tx.get_blocking("prices/1").unwrap();
+        tx.put(key, "");
+        tx.commit_blocking()
+    });
+    assert!(matches!(commits, [Ok(()), Err(TransactError::Write(WriteError::Denied(_)))]), "{commits:?}");
 }
 
 #[test]
@@ -46,7 +85,7 @@ fn prefix_role_can_watch_only_its_prefix_and_cannot_set_ttl() {
     assert!(events.any(|event| event == Event::CaughtUp));
     client.put_blocking("shop/7", "").unwrap();
     assert!(events.any(|event| matches!(event, Event::Changes { .. })));
-    assert!(matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(floe::ReadError::Denied(_)))));
+    assert!(matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(ReadError::Denied(_)))));
     let refused = client.admin().set_ttl_blocking("shop/".."shop0", Some(crate::fixture::GUARD)).unwrap_err();
     assert!(refused.to_string().contains("admin"), "{refused}");
 }
