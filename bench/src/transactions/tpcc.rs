@@ -175,7 +175,11 @@ fn measure(
                 attempts += 1;
                 input.attempt(transaction)
             };
-            let result = client.transact(attempt).await;
+            let result = if input.kind.is_read_only() {
+                client.read(attempt).await
+            } else {
+                client.transact(attempt).await
+            };
             let mut tallies = tallies.borrow_mut();
             let (tally, times) = tallies.entry(input.kind).or_insert_with(|| (Tally::default(), histogram()));
             tally.count(attempts, result);

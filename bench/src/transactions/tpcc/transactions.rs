@@ -17,6 +17,12 @@ pub enum TransactionKind {
     StockLevel,
 }
 
+impl TransactionKind {
+    pub fn is_read_only(self) -> bool {
+        matches!(self, Self::OrderStatus | Self::StockLevel)
+    }
+}
+
 /// The reason why an attempt ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum Abort {

@@ -32,6 +32,7 @@ use gluesql_core::store::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cell::OnceCell;
+use std::time::Duration;
 
 const TABLES: &[u8] = b"catalog/table/";
 const FUNCTIONS: &[u8] = b"catalog/function/";
@@ -117,7 +118,7 @@ impl Storage {
     /// Runs SQL statements and returns the result of each, or the first error.
     ///
     /// Outside `BEGIN` and `COMMIT`, each statement runs in its own transaction, which is retried after a conflict.
-    /// A query reads from a snapshot instead, so it never conflicts.
+    /// A query that conflicts is retried on a snapshot, so it does not hold back any writers.
     pub fn run(&mut self, sql: &str) -> Result<Vec<Payload>> {
         let parsed = gluesql_core::parse_sql::parse(sql)?;
         parsed.iter().map(|parsed| self.run_one(&gluesql_core::translate::translate(parsed)?)).collect()
@@ -128,10 +129,7 @@ impl Storage {
         match statement {
             _ if self.open.is_some() => run(self),
             Statement::StartTransaction | Statement::Commit | Statement::Rollback => run(self),
-            Statement::Query(_) => {
-                let snapshot = self.client.snapshot_blocking(&[KeyRange::all()]).map_err(failed)?;
-                self.within(snapshot.begin(), run)
-            }
+            Statement::Query(_) => self.read(run),
             Statement::CreateIndex { name, table_name, .. } => {
                 let created = self.transact(run)?;
                 let filled = self.fill_index(table_name, name);
@@ -161,6 +159,13 @@ impl Storage {
             .client
             .clone()
             .transact_blocking(|transaction| self.within(transaction, &run).map_err(Failed));
+        result.map_err(|Failed(error)| error)
+    }
+
+    /// Calls `run` in a read-only transaction.
+    fn read<T>(&mut self, run: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
+        let result =
+            self.client.clone().read_blocking(|transaction| self.within(transaction, &run).map_err(Failed));
         result.map_err(|Failed(error)| error)
     }
 
@@ -392,7 +397,13 @@ impl Transaction for Storage {
             Some(_) if is_autocommit => Ok(false),
             Some(_) => Err(failed("a transaction is open already")),
             None => {
-                self.open = Some(self.client.begin());
+                // The statements after `BEGIN` cannot be retried, because the user has seen their results. They read
+                // from a snapshot, so that only `COMMIT` can conflict.
+                self.open = Some(if is_autocommit {
+                    self.client.begin()
+                } else {
+                    self.client.snapshot_all_blocking(Duration::ZERO).map_err(failed)?.begin_read_write()
+                });
                 self.functions = OnceCell::new();
                 Ok(is_autocommit)
             }

@@ -100,3 +100,21 @@ fn concurrent_connections_preserve_unique_constraint_and_indexed_sum() {
     });
     assert_eq!(number(&mut first, "SELECT COUNT(*) FROM t"), Value::I64(22));
 }
+
+#[test]
+fn explicit_transaction_reads_stable_state_and_conflicts_only_at_commit() {
+    let cluster = start();
+    let [mut session, mut other] = [1, 2].map(|node| Storage::new(&cluster.client(node)));
+    other.run("CREATE TABLE t (id INT PRIMARY KEY, n INT); INSERT INTO t VALUES (1, 0)").unwrap();
+    for writes in [false, true] {
+        let before = session.run("BEGIN; SELECT n FROM t").unwrap().pop();
+        other.run("UPDATE t SET n = n + 1").unwrap();
+        assert_eq!(session.run("SELECT n FROM t").unwrap().pop(), before);
+        if writes {
+            session.run("UPDATE t SET n = n + 10").unwrap();
+        }
+        let error = session.run("COMMIT").err();
+        assert_eq!(error.is_some_and(|error| error.to_string().contains("conflict")), writes);
+    }
+    assert_eq!(session.run("SELECT n FROM t").unwrap(), other.run("SELECT 2 AS n").unwrap());
+}
