@@ -38,7 +38,7 @@ use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_COULD_NOT_RUN, EX
 use crate::components::{lsm, peer, put_floor, raft, store};
 use crate::operations::{elastic, idle, import, merge, split};
 use crate::read_write::{cluster, inserts, overload, soak, watch};
-use crate::transactions::{bank, counters, tpcc};
+use crate::transactions::{bank, counters, reads, tpcc};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use floe::cli::help::{self, Group};
 use std::process::ExitCode;
@@ -85,7 +85,7 @@ struct Cli {
 /// The headings under which the help lists the subcommands.
 const GROUPS: &[Group] = &[
     ("Reads and writes", &["cluster", "ycsb", "tables", "overload", "inserts", "watch", "soak"]),
-    ("Transactions and counters", &["bank", "tpcc", "counters"]),
+    ("Transactions and counters", &["bank", "tpcc", "reads", "counters"]),
     ("Cluster operations", &["import", "elastic", "split", "merge", "idle"]),
     ("Components and baselines", &["raft", "store", "put-floor", "peer"]),
     ("Tuning and reports", &["tune", "compare", "sum", "figures"]),
@@ -136,6 +136,8 @@ enum Benchmark {
     Bank(bank::BankOptions),
     /// Run TPC-C's transactions and consistency checks for several terminal counts; does not report tpmC
     Tpcc(tpcc::TpccOptions),
+    /// Compare `transact`, `read` and snapshots for reading: their latency, and what they cost concurrent writers
+    Reads(reads::ReadOptions),
     /// Insert new keys into one shard, with and without `if_absent`
     Inserts(inserts::InsertOptions),
     /// Measure the cost of watches, their event latency, and the rate at which rows expire
@@ -190,6 +192,7 @@ fn main() -> ExitCode {
         Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Bank(options) => bank::run(&options),
         Benchmark::Tpcc(options) => tpcc::run(&options),
+        Benchmark::Reads(options) => reads::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Watch(options) => watch::run(&options),
         Benchmark::Soak(options) => soak::run(&options),

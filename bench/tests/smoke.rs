@@ -508,6 +508,14 @@ fn tpcc_stays_consistent_while_a_node_is_killed() {
 }
 
 #[test]
+fn reads_succeed_beside_writers() {
+    assert_succeeds_and_prints(
+        "reads --shards 3 --rows 200 --concurrency 4 --scans 10 --seconds 0.3",
+        "10 of 10 calls of read succeeded",
+    );
+}
+
+#[test]
 fn inserts_evaluate_every_condition_correctly() {
     assert_succeeds_and_prints("inserts --rows 100", "\n0 conditions");
 }

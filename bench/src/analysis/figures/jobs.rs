@@ -18,7 +18,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 
 /// The jobs, in the order in which a pass runs them. Jobs that are compared with each other are close together, so
 /// that they see similar conditions.
-pub const JOBS: [Job; 45] = [
+pub const JOBS: [Job; 48] = [
     job("floor", 3, "put-floor --seconds 2"),
     job("puts", 24, "cluster --phases put --seconds 20"),
     job("inserts", 20, "cluster --phases insert --seconds 10"),
@@ -56,6 +56,9 @@ pub const JOBS: [Job; 45] = [
     job("bank-remote", 10, "bank --remote --seconds 8 --audit-every 0"),
     job("tx-gets", 12, "cluster --phases tx-gets,tx-get-many --route any --seconds 3"),
     job("tx-gets-remote", 12, "cluster --phases tx-gets,tx-get-many --remote --seconds 3"),
+    job("reads-1-shard", 24, "reads --shards 1 --parts costs,scans --seconds 3"),
+    job("reads", 25, "reads --parts costs,scans --scans 200 --seconds 3"),
+    job("reads-1000-shards", 28, "reads --shards 1000 --parts costs,sharing --seconds 12"),
     job("flushed-rows", 35, "cluster --phases conditional,tx-update --compact --keys 500000 --seconds 3"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
@@ -79,6 +82,7 @@ impl Job {
             "peer" => "--seconds 0.1 --keys 1000",
             "idle" => "--seconds 0.3 --shards 1,3",
             "bank" => "--seconds 0.2 --accounts 100 --concurrency 2 --shards 5",
+            "reads" => "--seconds 0.2 --shards 3 --rows 100 --concurrency 2 --scans 2",
             "import" => "--rows 1000 --shards 3",
             "merge" => "--shards 2 --rate 100",
             "elastic" => "--megabytes 1 --shards 3 --quiet 1 --move-megabytes 2",

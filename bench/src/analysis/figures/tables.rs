@@ -155,7 +155,7 @@ pub const PEERS: [(&str, &[Row]); 3] = [
 ];
 
 /// The tables in `docs/src/performance.md`. Its appendix repeats them with their ranges.
-pub const TABLES: [Table; 20] = [
+pub const TABLES: [Table; 23] = [
     Table {
         name: "puts",
         title: "Puts",
@@ -321,6 +321,47 @@ pub const TABLES: [Table; 20] = [
             row("ten gets, from a remote client", "tx-gets-remote", FIRST),
             row("the same with `get_many`", "tx-gets-remote", SECOND),
         ],
+    },
+    Table {
+        name: "read-costs",
+        title: "The median latency of each kind of read",
+        columns: &[
+            column("`transact`", "/transact/p50", Some(micros)),
+            column("`read`", "/read/p50", Some(micros)),
+            column("`read` with a conflict", "/read_after_conflict/p50", Some(micros)),
+            column("`snapshot`", "/snapshot/p50", Some(micros)),
+            column("`snapshot_all`, new", "/snapshot_all/p50", Some(micros)),
+            column("`snapshot_all`, shared", "/snapshot_all_shared/p50", Some(micros)),
+        ],
+        rows: &[
+            row("1 shard", "reads-1-shard", "/costs"),
+            row("48 shards", "reads", "/costs"),
+            row("1,000 shards", "reads-1000-shards", "/costs"),
+        ],
+    },
+    Table {
+        name: "read-scans",
+        title: "Large reads beside writers",
+        columns: &[
+            column("calls of `read`", "/calls", None),
+            column("successful", "/successes", None),
+            column("p50", "/read_us/p50", Some(micros)),
+            column("p50 of a plain scan", "/plain_scan_us/p50", Some(micros)),
+            column("puts per second", "/puts_per_second", None),
+            column("of those beside plain scans", "/percent_of_baseline", Some(percent)),
+        ],
+        rows: &[row("1 shard", "reads-1-shard", "/scans"), row("48 shards", "reads", "/scans")],
+    },
+    Table {
+        name: "shared-snapshots",
+        title: "Shared snapshots beside writers",
+        columns: &[
+            column("calls per second", "/calls_per_second", None),
+            column("snapshots per second", "/snapshots_per_second", Some(|rate| format!("{rate:.1}"))),
+            column("puts per second", "/puts_per_second", None),
+            column("of those without the calls", "/percent_of_baseline", Some(percent)),
+        ],
+        rows: &[row("1,000 shards", "reads-1000-shards", "/sharing")],
     },
     Table {
         name: "flushed",
