@@ -535,7 +535,7 @@ bugs! {
     /// A read outside the snapshot does not fail the attempt of `read`, so a closure that ignores the error succeeds.
     OutsideReadKeepsAttempt,
     /// The snapshots of `read` never grow to all keys.
-    WideningNeverCoversAll,
+    WideningNeverCoversAll [hunted: false],
     /// The age of a shared snapshot counts from its response instead of its request.
     SnapshotAgeFromResponse,
     /// A call of `snapshot_all` shares the request in flight, however old that is.

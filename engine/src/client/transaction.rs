@@ -64,7 +64,8 @@ impl Client {
     ///
     /// In an attempt that cannot continue, reads fail with [`TransactError::Conflict`], and whatever `body` returns is
     /// discarded. It should therefore have no side effects. No attempt starts after the client's timeout has passed.
-    /// A write makes the later reads and the call fail.
+    /// A write makes the later reads and the call fail. As in any transaction, reads through
+    /// [`Transaction::unchecked`] may be inconsistent with the others.
     ///
     /// ```no_run
     /// # async fn is_consistent(client: floe::Client) -> Result<bool, floe::TransactError> {

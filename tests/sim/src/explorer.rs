@@ -125,6 +125,7 @@ pub fn explore(scenario: &Scenario) -> Report {
     counts.insert("commits", explorer.shared.checkers().committed.moment() as u64);
     counts.insert("snapshots", explorer.shared.checkers().snapshots);
     counts.insert("watch events", explorer.shared.checkers().events);
+    counts.extend(explorer.shared.checkers().snapshot_calls.named());
     let hash = explorer.scheduler.hash();
     explorer.drop_futures();
     Report { hash, counts, violation }
@@ -351,6 +352,8 @@ impl Explorer {
 
     /// Drops the futures that are still waiting. Each of them owns the slot that owns its waker, so they would leak.
     fn drop_futures(&mut self) {
+        let shared_clients = std::mem::take(&mut self.shared.checkers().shared_clients);
+        drop(shared_clients);
         let mut slots = self.requests.take_slots();
         while let Some(event) = self.scheduler.pop() {
             if let Event::Wake(slot, _) = event {

@@ -616,6 +616,7 @@ impl RunPlan {
         self.add_splits();
         // The memory store does not report the commands that it applies to the checker.
         self.load.has_transactions = true;
+        self.load.has_snapshot_calls = self.seed % 7 < 4;
         self.load.uses_counters = false;
         self.machine = Machine::ModelStore;
         self.shards = self.shards.max(2);

@@ -1,5 +1,10 @@
 //! A model of two shards with a manual clock, and tests of the requests that a transaction sends to them.
 
+mod model_cluster;
+mod read_calls;
+mod shared_snapshots;
+mod snapshot_writes;
+
 use super::{Caller, RECHECKED_ROWS_MAX};
 use crate::op::{Op, Reply};
 use crate::routing::port::MS;

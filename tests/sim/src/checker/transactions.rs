@@ -8,7 +8,7 @@
 //!
 //! - A write's reads and conditions hold in the state just before it takes effect.
 //! - All reads of one call match the committed state at a single moment during the call, even if the call aborts
-//!   (opacity).
+//!   (opacity). For a shared snapshot, that moment may precede the call by the age that the call allows.
 //! - No write is applied twice, or after its caller was told that it is guaranteed not to be applied.
 //! - Each appended key is higher than all earlier ones, even across a recovery, and its caller is told that key. All
 //!   appends must have the same prefix.
@@ -20,7 +20,7 @@
 
 use super::Violation;
 use bytes::Bytes;
-use floe_raft::Index;
+use floe_raft::{Index, Nanos};
 use floe_shard::KeyRange;
 use floe_shard::command::parse_counter;
 use floe_shard::transaction::{Change, Mutation};
@@ -72,6 +72,10 @@ impl RegisteredWrite {
 /// Every state that was ever the committed one, and the writes that were begun.
 pub struct CommittedState {
     states: Vec<Rows>,
+    /// The true time at which each state after the first began.
+    began_at: Vec<Nanos>,
+    /// The true time, which the harness keeps up to date.
+    pub now: Nanos,
     writes: Vec<RegisteredWrite>,
     /// The number of writes that were begun before the latest loss.
     writes_in_doubt: usize,
@@ -88,6 +92,8 @@ impl Default for CommittedState {
     fn default() -> Self {
         Self {
             states: vec![Rows::new()],
+            began_at: Vec::new(),
+            now: 0,
             writes: Vec::new(),
             writes_in_doubt: 0,
             keys_in_doubt: BTreeSet::new(),
@@ -141,6 +147,7 @@ impl CommittedState {
         let blank = blank(self.lost_at);
         self.keys_in_doubt.extend(keys.chain(self.writes.iter().flat_map(|write| write.appended.clone())));
         self.states.push(self.keys_in_doubt.iter().map(|key| (key.clone(), blank.clone())).collect());
+        self.began_at.push(self.now);
         self.writes_in_doubt = self.writes.len();
     }
 
@@ -195,6 +202,12 @@ impl CommittedState {
     /// Returns the current moment, which advances with each committed write.
     pub fn moment(&self) -> usize {
         self.states.len() - 1
+    }
+
+    /// Returns the moment of `age_ns` ago. The age is measured on a client's clock, which may be up to 1 % slow.
+    pub fn moment_before(&self, age_ns: Nanos) -> usize {
+        let then = self.now.saturating_sub(age_ns + age_ns.div_ceil(99));
+        self.began_at.partition_point(|at| *at <= then)
     }
 
     /// The committed rows.
@@ -287,6 +300,7 @@ impl CommittedState {
             }
         }
         self.states.push(state);
+        self.began_at.push(self.now);
     }
 
     /// Records that a write's caller has learned for certain whether it was applied.
@@ -357,6 +371,17 @@ mod tests {
         assert!(!passes(&[[Some(0), None], [Some(0), Some(0)]], 9), "a lost row has come back");
         assert!(!passes(&[[Some(1), Some(1)]], 9), "the second write has not committed");
         assert!(!passes(&[[Some(1), Some(0)]], 0), "only half of the second write is visible");
+    }
+
+    #[test]
+    fn moment_before_an_age_includes_the_writes_that_are_older_on_every_clock() {
+        let mut checker = CommittedState::default();
+        for now in [1_000, 2_000] {
+            checker.now = now;
+            let writer = checker.begin(Reads::new(), &mut [Change::Put("a".into(), "".into())]);
+            checker.on_committed(writer);
+        }
+        assert_eq!([0, 1, 990, 995].map(|age_ns| checker.moment_before(age_ns)), [2, 1, 1, 0]);
     }
 
     /// A deposed leader has the first attempt of an append in its log, and a retry commits on the other replicas. If

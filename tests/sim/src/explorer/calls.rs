@@ -6,7 +6,7 @@ use super::scenario::{CLIENTS_MAX, Features, derive_random};
 use super::{Explorer, NODES};
 use crate::workload::transactions::workload::start;
 use crate::workload::transactions::{
-    ClientPort, buffering, calls, consumers, expiry, queue, rare, unlocked_reads, workload,
+    ClientPort, buffering, calls, consumers, expiry, queue, rare, snapshot_calls, unlocked_reads, workload,
 };
 use crate::world::clock::{MS, SEC};
 use bytes::Bytes;
@@ -49,6 +49,12 @@ pub(super) enum CallKind {
     ManyRangeDeletes,
     /// A reader of old rows, which races with a commit.
     UnlockedRace,
+    /// A call of `read`, which continues on snapshots after a conflict.
+    RetriedRead,
+    /// Calls of `snapshot_all` around a commit.
+    SharedSnapshots,
+    /// A transaction that reads a snapshot and writes.
+    SnapshotWrite,
 }
 
 impl CallKind {
@@ -56,6 +62,7 @@ impl CallKind {
     pub const READERS: [Self; 5] =
         [Self::Transaction, Self::Read, Self::Snapshot, Self::Snapshot, Self::Watch];
     pub const RARE: [Self; 3] = [Self::ReadOwnWrites, Self::SnapshotTransaction, Self::MutatingBatch];
+    pub const ON_SNAPSHOTS: [Self; 3] = [Self::RetriedRead, Self::SharedSnapshots, Self::SnapshotWrite];
     pub const COMMON: [Self; 8] = [
         Self::Transaction,
         Self::RetriedTransaction,
@@ -90,6 +97,9 @@ impl CallKind {
             Self::MutatingBatch => rare::write_mutating_batch(client).await,
             Self::ManyRangeDeletes => rare::delete_many_ranges(client).await,
             Self::UnlockedRace => unlocked_reads::race(client).await,
+            Self::RetriedRead => snapshot_calls::read(client).await,
+            Self::SharedSnapshots => snapshot_calls::share(client).await,
+            Self::SnapshotWrite => snapshot_calls::read_and_write(client).await,
         }
     }
 }

@@ -73,6 +73,7 @@ impl SharedState {
 
     pub fn set_time(&self, now: Nanos) {
         self.now.store(now, Relaxed);
+        self.checkers().committed.now = now;
     }
 
     pub fn push(&self, event: PortEvent) {
@@ -189,6 +190,10 @@ impl ClientPort for ExplorerPort {
 
     fn state(&self) -> &ClientState {
         &self.state
+    }
+
+    fn node(&self) -> usize {
+        self.node
     }
 
     /// The lag is ignored, because only the scheduler delays requests.

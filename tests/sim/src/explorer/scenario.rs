@@ -112,6 +112,7 @@ impl Features {
         let mut unlocked = derive_random(seed, &[11]);
         let serves_unlocked_reads = unlocked.percent(30);
         call_kinds.extend((serves_unlocked_reads && unlocked.percent(50)).then_some(CallKind::UnlockedRace));
+        call_kinds.extend(random_subset(&CallKind::ON_SNAPSHOTS, 8, &mut derive_random(seed, &[12])));
         let mut fault_kinds = random_subset(&ScenarioFaultKind::ALL, 35, &mut random);
         fault_kinds.push(*random.pick(&[
             ScenarioFaultKind::Stall,

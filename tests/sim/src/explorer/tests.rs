@@ -1,6 +1,8 @@
 //! Tests of the explorer itself. Its planted bugs are searched for by `sim --planted`.
 
+use super::calls::CallKind;
 use super::*;
+use crate::record::rare_events::SnapshotCallCounts;
 use std::collections::BTreeSet;
 
 fn run(seed: u64, only: Option<BTreeSet<u64>>) -> Report {
@@ -22,6 +24,9 @@ fn scenarios_pass_and_exercise_every_feature() {
     for name in features.into_iter().chain(gets).chain(["stalls", "losses", "leader changes", "crashes"]) {
         assert!(totals.get(name).is_some_and(|count| *count >= 100), "too few {name}: {totals:?}");
     }
+    for (name, _) in SnapshotCallCounts::default().named() {
+        assert!(totals[name] > 0, "no {name}: {totals:?}");
+    }
 }
 
 /// A split leaves a read lock that extends beyond the left shard. If that shard absorbs its neighbour and splits again,
@@ -29,7 +34,9 @@ fn scenarios_pass_and_exercise_every_feature() {
 #[test]
 fn merge_waits_for_read_lock_that_a_split_left_beyond_the_shard() {
     let numbers = BTreeSet::from([0, 1, 2, 260, 277, 463, 524, 957]);
-    assert!(!Features::draw(2_659_921).serves_unlocked_reads, "the seed has changed its scenario");
+    let features = Features::draw(2_659_921);
+    let has_snapshot_calls = CallKind::ON_SNAPSHOTS.iter().any(|kind| features.call_kinds.contains(kind));
+    assert!(!features.serves_unlocked_reads && !has_snapshot_calls, "the seed has changed its scenario");
     assert_eq!(run(2_659_921, Some(numbers)).violation, None);
 }
 

@@ -27,6 +27,8 @@ pub struct Load {
     /// Whether additional clients run transactions. The plain clients then leave scans, range deletes and
     /// exactly-once writes to them.
     pub has_transactions: bool,
+    /// Whether those clients also call `read` and `snapshot_all`, and write in transactions on snapshots.
+    pub has_snapshot_calls: bool,
 }
 
 impl Load {
@@ -42,6 +44,7 @@ impl Load {
             batch_percent: *random.pick(&[0, 20, 50]),
             uses_counters: random.percent(8),
             has_transactions: false,
+            has_snapshot_calls: false,
         }
     }
 
@@ -57,6 +60,7 @@ impl Load {
             batch_percent: 0,
             uses_counters: false,
             has_transactions: false,
+            has_snapshot_calls: false,
         }
     }
 }

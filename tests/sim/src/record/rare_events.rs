@@ -69,6 +69,50 @@ pub struct RareEvents {
     pub events: u64,
     /// Rows that have expired.
     pub expired_rows: u64,
+    /// The paths that the calls on snapshots have taken.
+    pub snapshot_calls: SnapshotCallCounts,
+}
+
+/// Counts of the paths of `read`, `snapshot_all`, and transactions that read a snapshot and write.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub struct SnapshotCallCounts {
+    /// Attempts of `read` that ran on a snapshot.
+    pub attempts_on_snapshots: u64,
+    /// Those of them that followed a read outside the previous snapshot.
+    pub widenings: u64,
+    /// Widenings that had to cover all keys.
+    pub widenings_to_all_keys: u64,
+    /// Calls of `snapshot_all` that got the same snapshot as the previous one.
+    pub shared_snapshots: u64,
+    /// Transactions on snapshots that have committed a write.
+    pub commits: u64,
+    /// Those whose commit has conflicted instead.
+    pub conflicts: u64,
+}
+
+impl SnapshotCallCounts {
+    /// Returns each count with a description.
+    pub fn named(&self) -> [(&'static str, u64); 6] {
+        [
+            ("reads on snapshots", self.attempts_on_snapshots),
+            ("widenings", self.widenings),
+            ("widenings to all keys", self.widenings_to_all_keys),
+            ("shared snapshots", self.shared_snapshots),
+            ("commits on snapshots", self.commits),
+            ("conflicts on snapshots", self.conflicts),
+        ]
+    }
+}
+
+impl std::ops::AddAssign for SnapshotCallCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.attempts_on_snapshots += other.attempts_on_snapshots;
+        self.widenings += other.widenings;
+        self.widenings_to_all_keys += other.widenings_to_all_keys;
+        self.shared_snapshots += other.shared_snapshots;
+        self.commits += other.commits;
+        self.conflicts += other.conflicts;
+    }
 }
 
 impl std::ops::AddAssign for RareEvents {
@@ -99,6 +143,7 @@ impl std::ops::AddAssign for RareEvents {
         self.overdue_parts += other.overdue_parts;
         self.events += other.events;
         self.expired_rows += other.expired_rows;
+        self.snapshot_calls += other.snapshot_calls;
         self.cancelled_splits += other.cancelled_splits;
         self.resent_writes += other.resent_writes;
         self.expiries += other.expiries;

@@ -11,6 +11,7 @@
 //! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
 //! | `buffering.rs` | transactions that read their own writes, and undo some |
 //! | `rare.rs` | transactions on snapshots, batches with mutations, and thousands of range deletes |
+//! | `snapshot_calls.rs` | `read`, `snapshot_all`, and transactions that read a snapshot and write |
 //! | `backups.rs` | a backup's checkpoints, which must outlast restarts |
 //! | `races.rs` | interleavings that each target one rule |
 //! | `unlocked_reads.rs` | such interleavings for rows that are old enough to be read from views |
@@ -30,6 +31,7 @@ mod port;
 pub(crate) mod queue;
 mod races;
 pub(crate) mod rare;
+pub(crate) mod snapshot_calls;
 mod staging;
 pub(crate) mod unlocked_reads;
 pub(crate) mod workload;
@@ -189,6 +191,7 @@ impl Cluster {
         let mut checkers = harness.checkers();
         self.world.rare_events.commits = checkers.committed.moment() as u64;
         self.world.rare_events.snapshots = checkers.snapshots;
+        self.world.rare_events.snapshot_calls = checkers.snapshot_calls;
         self.world.rare_events.events = checkers.events;
         if let Some(violation) = checkers.committed.violation.take() {
             self.world.record_violation(violation);
@@ -280,6 +283,9 @@ impl Cluster {
         // A coordinator may keep working for this long after its client's connection has broken.
         self.run_for(3 * SEC)?;
         self.with_harness(|_, harness| {
+            // A recovery may undo what a shared snapshot shows, so the later calls belong to new clients.
+            let shared_clients = std::mem::take(&mut harness.checkers().shared_clients);
+            drop(shared_clients);
             let keys = harness.checkers().keys;
             harness.checkers().committed.on_loss((0..keys).map(|at| workload::key(at, keys).to_bytes()));
         });

@@ -37,6 +37,7 @@ fn salvage_ignores_a_destroyed_replica_in_an_old_stream() {
 fn restart_keeps_the_checkpoints_of_the_newest_backup() {
     let mut plan = RunPlan::draw(12011);
     plan.add_transactions();
+    plan.load.has_snapshot_calls = false;
     plan.configure(None, None);
     assert_eq!(run(plan).failure, None);
 }

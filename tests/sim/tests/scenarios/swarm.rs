@@ -77,7 +77,9 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
         }
         found += report.found;
         let has_transactions = found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0;
-        if has_transactions && found.events > 50 && found.expired_rows > 0 {
+        let calls = found.snapshot_calls;
+        let has_snapshot_calls = calls.widenings > 0 && calls.shared_snapshots > 0 && calls.conflicts > 0;
+        if has_transactions && has_snapshot_calls && found.events > 50 && found.expired_rows > 0 {
             return;
         }
     }
@@ -140,9 +142,7 @@ fn conflicting_transactions_commit_despite_reordered_requests() {
 /// A node that is still starting drops the tasks of its cores.
 #[test]
 fn rows_expire_although_an_expiry_task_is_dropped() {
-    let mut plan = RunPlan::draw(1_798_596_019_015);
-    plan.add_transactions();
-    passes(plan);
+    passes(plan_with_transactions(1_798_596_019_015));
 }
 
 #[test]
@@ -194,17 +194,23 @@ fn a_watch_reloads_the_rows_of_a_shard_that_is_recovered_frozen() {
     passes_combined(1_798_900_000_290);
 }
 
-fn passes_combined(seed: u64) {
+/// The seeds of these scenarios were found without the calls on snapshots, which would change their runs.
+fn plan_with_transactions(seed: u64) -> RunPlan {
     let mut plan = RunPlan::draw(seed);
     plan.add_transactions();
+    plan.load.has_snapshot_calls = false;
+    plan
+}
+
+fn passes_combined(seed: u64) {
+    let mut plan = plan_with_transactions(seed);
     plan.add_merges();
     plan.combine_all_features();
     passes(plan);
 }
 
 fn passes_with_merges(seed: u64) {
-    let mut plan = RunPlan::draw(seed);
-    plan.add_transactions();
+    let mut plan = plan_with_transactions(seed);
     plan.add_merges();
     passes(plan);
 }

@@ -41,14 +41,13 @@ impl Caller {
     }
 }
 
-/// Extends the ranges to the boundaries of their shards. Returns sorted and disjoint ranges.
-pub(super) fn whole_shards(ranges: Vec<KeyRange>, map: &ShardMap) -> Vec<KeyRange> {
-    let mut extended = Vec::new();
-    for range in merged(ranges) {
+/// Extends disjoint ranges to the boundaries of their shards. Returns sorted and disjoint ranges.
+pub(super) fn whole_shards(ranges: &[KeyRange], map: &ShardMap) -> Vec<KeyRange> {
+    let mut extended = ranges.to_vec();
+    for range in ranges {
         // Epoch 0 marks keys whose shards the routing table does not know. They may be most of the cluster's.
-        let known = map.covering(&range).filter(|shard| shard.epoch.range > 0);
+        let known = map.covering(range).filter(|shard| shard.epoch.range > 0);
         extended.extend(known.map(|shard| shard.range.clone()));
-        extended.push(range);
     }
     merged(extended)
 }
@@ -91,7 +90,7 @@ mod tests {
         let shards = pre_split(&[NodeId(1)], 4, 1);
         let table = RoutingTable::blank();
         table.learn(&shards[1..2]);
-        let extended = whole_shards(vec![range("b", "c"), range("0", "1"), range("a", "b")], &table.map());
+        let extended = whole_shards(&[range("b", "c"), range("0", "1"), range("a", "b")], &table.map());
         assert_eq!(extended, [range("0", "1"), shards[1].range.clone()]);
     }
 

@@ -13,7 +13,8 @@ use floe_raft::Nanos;
 use parking_lot::Mutex;
 
 const REST_PER_REQUEST: u64 = 9;
-/// A request that takes very long has mostly waited for a leader or a lock, without pausing anybody.
+/// A request that takes very long has usually waited for a leader or a lock, without pausing anybody. If it has paused
+/// that many shards instead, the node's own rest still applies.
 const REST_NS_MAX: Nanos = 250 * MS;
 
 #[derive(Default)]

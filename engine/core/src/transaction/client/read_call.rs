@@ -22,6 +22,7 @@ use super::{Caller, SnapshotCache, Transaction};
 use crate::error::{ReadError, TransactError};
 use crate::routing::port::Backoff;
 use crate::routing::task::block_on;
+use crate::transaction::common::merged;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::KeyRange;
 use floe_shard::transaction::Span;
@@ -33,7 +34,7 @@ const WIDENINGS_MAX: u32 = 3;
 struct ReadCall<'a> {
     cache: &'a SnapshotCache,
     deadline: Nanos,
-    /// The keys that the attempts have touched, in any order.
+    /// The keys that the attempts have touched, as sorted and disjoint ranges.
     touched: Vec<KeyRange>,
     widenings: u32,
     /// Applies to the retries that the application requests, and to snapshots that fail.
@@ -93,7 +94,7 @@ impl<'a> ReadCall<'a> {
     async fn next_attempt(&mut self, failed: Transaction) -> Result<Transaction, ReadError> {
         let caller = failed.shared.reader.caller.clone();
         let conflict = failed.conflict();
-        self.touched.extend(failed.touched_ranges());
+        self.touched = merged([std::mem::take(&mut self.touched), failed.touched_ranges()].concat());
         drop(failed);
 
         match conflict.as_ref().map(|conflict| conflict.reason) {
@@ -111,7 +112,7 @@ impl<'a> ReadCall<'a> {
         self.touched = if covers_all_keys {
             vec![KeyRange::all()]
         } else {
-            whole_shards(std::mem::take(&mut self.touched), &caller.port.routing_table().map())
+            whole_shards(&self.touched, &caller.port.routing_table().map())
         };
         let snapshot = self.take_snapshot(&caller).await?;
         Ok(caller.begin_read_attempt(Some(snapshot), conflict))

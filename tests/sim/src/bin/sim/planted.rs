@@ -76,8 +76,10 @@ const MERGES: &[Bug] = &[
     Bug::LongestLogChosen,
 ];
 /// The bugs of transactions, merges, watches and expiry. The explorer hunts those that are in no other list.
-const PROTOCOLS: [RangeInclusive<Bug>; 2] =
-    [Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard, Bug::UndecidedPartRead..=Bug::ParkAdvancesOlderPolls];
+const PROTOCOLS: [RangeInclusive<Bug>; 2] = [
+    Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard,
+    Bug::UndecidedPartRead..=Bug::EmptySnapshotReadNotValidated,
+];
 /// Bugs that need the real store or its faults. The others are hunted with its model, which is faster.
 const STORE: RangeInclusive<Bug> = Bug::TableNotSynced..=Bug::LostWalTakenForNew;
 /// Bugs that need `--combined`.

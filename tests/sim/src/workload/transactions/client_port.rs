@@ -1,10 +1,12 @@
 //! [`ClientPort`] is what the workloads need from a harness, so that the cluster simulator and the explorer run the
 //! same operations against the same [`Checkers`].
 
+use super::snapshot_calls::SharedClient;
 use crate::checker::Violation;
 use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
+use crate::record::rare_events::SnapshotCallCounts;
 use bytes::Bytes;
 use floe_core::op::Op;
 use floe_core::routing::port::Port;
@@ -20,6 +22,8 @@ pub(crate) trait ClientPort: Port {
     /// Locks the run's checkers.
     fn checkers(&self) -> MutexGuard<'_, Checkers>;
     fn state(&self) -> &ClientState;
+    /// The index of the node whose clock and routing table the client uses.
+    fn node(&self) -> usize;
     /// Creates another client of the same node. Its requests and responses may take up to `lag_ns` longer.
     fn sibling(&self, lag_ns: Nanos) -> Arc<dyn ClientPort>;
     /// Suggests a split at this key to the operator.
@@ -39,6 +43,8 @@ pub(crate) struct Checkers {
     pub staging_percent: u64,
     /// The percentage of the clients' operations that come from `buffering.rs` and `rare.rs`.
     pub rare_percent: u64,
+    /// The percentage of the clients' operations that come from `snapshot_calls.rs`.
+    pub snapshot_calls_percent: u64,
     /// Whether some nodes learn of the newest cluster version late, or never.
     pub is_mixed: bool,
     pub committed: CommittedState,
@@ -48,6 +54,9 @@ pub(crate) struct Checkers {
     pub gap_causes: GapCauses,
     /// The number of snapshots of several shards that were checked.
     pub snapshots: u64,
+    /// The clients that share snapshots, by node. Dropping one may send requests, so it needs the checkers unlocked.
+    pub shared_clients: BTreeMap<usize, SharedClient>,
+    pub snapshot_calls: SnapshotCallCounts,
     /// The number of backups that were begun, which is also the id of the last one.
     pub backups: u128,
     /// The node that has reported a durable checkpoint, and should now lose power.

@@ -80,6 +80,7 @@ impl TransactionHarness {
             long_percent: if seed.is_multiple_of(5) { 5 } else { 0 },
             staging_percent: 50,
             rare_percent: if plan.machine == Machine::RealStore { 12 } else { 0 },
+            snapshot_calls_percent: if plan.load.has_snapshot_calls { 15 } else { 0 },
             // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
             is_mixed: seed % 4 == 3,
             gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
@@ -100,6 +101,7 @@ impl TransactionHarness {
         let shared = &mut *self.lock();
         let now = cluster.now();
         shared.now = now;
+        self.checkers().committed.now = now;
         shared.faults_enabled = cluster.world.faults_enabled;
         shared.node_times.clear();
         let nodes = cluster.world.nodes.iter();
@@ -287,6 +289,10 @@ impl ClientPort for SimPort {
 
     fn state(&self) -> &ClientState {
         &self.state
+    }
+
+    fn node(&self) -> usize {
+        self.node
     }
 
     fn sibling(&self, lag_ns: Nanos) -> Arc<dyn ClientPort> {

@@ -2,7 +2,7 @@
 //! `checker/transactions.rs`. Every eighth key is a counter.
 
 use super::ClientPort;
-use super::{calls, queue, races, rare};
+use super::{calls, queue, races, rare, snapshot_calls};
 use crate::checker::transactions::{Reads, Rows};
 use crate::world::clock::{MS, SEC};
 use bytes::Bytes;
@@ -25,6 +25,10 @@ pub(crate) async fn any(port: Arc<dyn ClientPort>) {
     let rare_percent = port.checkers().rare_percent;
     if rare_percent > 0 && port.below(100) < rare_percent {
         return rare::any(port).await;
+    }
+    let snapshot_calls_percent = port.checkers().snapshot_calls_percent;
+    if snapshot_calls_percent > 0 && port.below(100) < snapshot_calls_percent {
+        return snapshot_calls::any(port).await;
     }
     match port.below(100) {
         0..26 => port.transact().await,
@@ -176,21 +180,19 @@ impl Attempt {
         Ok(())
     }
 
+    pub(super) fn reads(&self) -> Reads {
+        self.reads.lock().expect("the lock is not poisoned").clone()
+    }
+
     /// Returns all rows that the attempt has read.
     pub(super) fn rows(&self) -> Rows {
-        self.reads
-            .lock()
-            .expect("the lock is not poisoned")
-            .iter()
-            .flat_map(|(_, rows)| rows.clone())
-            .collect()
+        self.reads().into_iter().flat_map(|(_, rows)| rows).collect()
     }
 
     /// Tells the checker what the attempt is going to write. Returns the checker's number, which is also added to the
     /// values.
     pub(super) fn register(&self, changes: &mut [Change]) -> usize {
-        let reads = self.reads.lock().expect("the lock is not poisoned").clone();
-        self.port.checkers().committed.begin(reads, changes)
+        self.port.checkers().committed.begin(self.reads(), changes)
     }
 
     /// Buffers the writes. Returns the checker's number for them.

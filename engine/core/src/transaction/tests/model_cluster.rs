@@ -1,0 +1,301 @@
+//! [`ModelCluster`] is a [`Port`] with rows, snapshots, a role and a manual clock, for the tests of whole calls.
+
+use crate::op::{HeldView, HolderRequest, Op, Reply};
+use crate::routing::port::{MS, Port};
+use crate::routing::routing_table::{Position, RoutingTable};
+use crate::routing::slot::{Slot, Wait};
+use crate::routing::stub_port::ready;
+use crate::routing::task::spawn;
+use crate::transaction::{Caller, RECHECKED_ROWS_MAX};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Change, Check, Page, Pages, Part, Span, Token};
+use floe_shard::{
+    BusyReason, KeyRange, LeaderReply, LeaderRequest, NodeId, Query, QueryResult, Refusal, Rest, Row,
+    Versioned, pre_split,
+};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(super) const SECOND: Nanos = 1_000 * MS;
+
+type Rows = BTreeMap<Bytes, Versioned>;
+
+pub(super) struct ModelCluster {
+    pub(super) table: RoutingTable,
+    pub(super) state: Mutex<ModelState>,
+}
+
+#[derive(Default)]
+pub(super) struct ModelState {
+    now: Nanos,
+    /// The replies that are not due yet, by time and then in the order of their requests.
+    timers: BTreeMap<(Nanos, u64), (Arc<Slot>, Reply)>,
+    last_number: u64,
+    rows: Rows,
+    /// The version of the last write. Any write breaks all locks.
+    version: u64,
+    /// The rows of the snapshots that are held, by id.
+    pub(super) held: BTreeMap<u64, Rows>,
+    /// The shards and readers of the locks that have not been released.
+    pub(super) locks: BTreeSet<(u64, u128)>,
+    pub(super) has_claims: bool,
+    /// The ranges of each request for a snapshot.
+    pub(super) snapshot_requests: Vec<Vec<KeyRange>>,
+    pub(super) requests: usize,
+    pub(super) commits: usize,
+    /// How long the response to a request for a snapshot takes.
+    pub(super) snapshot_latency_ns: Nanos,
+    /// This many further snapshots are rejected as busy.
+    pub(super) busy_snapshots: usize,
+    /// The ranges that the client may read, if it has a role. It learns them only from a denial.
+    pub(super) grants: Option<Vec<KeyRange>>,
+}
+
+fn rows_in(rows: &Rows, range: &KeyRange, limit: u32, reverse: bool) -> (Vec<Row>, bool) {
+    let inside = rows.iter().filter(|(key, _)| range.contains(key));
+    let mut found = Vec::from_iter(inside.map(|(key, value)| Row { key: key.clone(), value: value.clone() }));
+    if reverse {
+        found.reverse();
+    }
+    let has_more = limit > 0 && found.len() > limit as usize;
+    if has_more {
+        found.truncate(limit as usize);
+    }
+    (found, has_more)
+}
+
+impl ModelState {
+    /// The token of the locks that are taken now. Only leaders construct one, so this is decoded.
+    fn lock(&self) -> Token {
+        let bytes = rkyv::to_bytes::<rkyv::rancor::Error>(&(1_u64, self.version + 1)).unwrap();
+        rkyv::from_bytes::<Token, rkyv::rancor::Error>(&bytes).unwrap()
+    }
+
+    fn reply_after(&mut self, ns: Nanos, reply: Reply) -> Wait {
+        let slot = Slot::new();
+        self.last_number += 1;
+        self.timers.insert((self.now + ns, self.last_number), (slot.clone(), reply));
+        Wait { slot, deadline: self.now + ns }
+    }
+
+    fn serve_at_leader(&mut self, shard: u64, request: &LeaderRequest) -> LeaderReply {
+        match request {
+            LeaderRequest::ReadMany(reads) => {
+                self.has_claims |= reads.ticket.is_some();
+                self.locks.extend(reads.reader.map(|reader| (shard, reader)));
+                let page_of = |(span, _): &(Span, _)| {
+                    let (rows, has_more) = rows_in(&self.rows, &span.to_range(), reads.limit, reads.reverse);
+                    let page = Page::new(span.clone(), reads.reverse, QueryResult::Rows(rows, has_more));
+                    Page { lock: self.lock(), ..page }
+                };
+                LeaderReply::Pages(Pages::without_age(reads.spans.iter().map(page_of).collect()))
+            }
+            LeaderRequest::Validate { lock, .. } if *lock != self.lock() => {
+                LeaderReply::Broken { read: None }
+            }
+            LeaderRequest::Release { reader } => {
+                self.locks.remove(&(shard, *reader));
+                LeaderReply::Done
+            }
+            _ => LeaderReply::Done,
+        }
+    }
+
+    fn take_snapshot(&mut self, ranges: Vec<KeyRange>, table: &RoutingTable) -> Reply {
+        let is_granted = |range: &KeyRange| {
+            self.grants.as_ref().is_none_or(|grants| grants.iter().any(|grant| grant.covers(range)))
+        };
+        if !ranges.iter().all(is_granted) {
+            return Reply::Refused(Refusal::Denied { reason: "the role".into() });
+        }
+        if self.busy_snapshots > 0 {
+            self.busy_snapshots -= 1;
+            return Reply::busy(BusyReason::Views);
+        }
+        self.snapshot_requests.push(ranges.clone());
+        let number = self.snapshot_requests.len() as u64;
+        self.held.insert(number, self.rows.clone());
+        let map = table.map();
+        let mut views = Vec::new();
+        for shard in ranges.iter().flat_map(|range| map.covering(range)) {
+            let span = shard.range.clone().into();
+            views.push(HeldView { shard: shard.shard.0, span, index: self.version, node: 1, number });
+        }
+        Reply::Snapshot((number.into(), views).into())
+    }
+
+    fn holds(&self, check: &Check, table: &RoutingTable) -> bool {
+        let range = check.span().cloned().to_range();
+        let (rows, _) = rows_in(&self.rows, &range, 0, false);
+        let newest = rows.iter().map(|row| row.value.version).max();
+        let holds = match check {
+            Check::Absent(_) => newest.is_none(),
+            Check::Version(_, version) => newest == Some(*version),
+            Check::Rows(_, count, version) => rows.len() == *count as usize && newest <= Some(*version),
+            Check::LeaderValidated(range) => range.lock == self.lock(),
+            Check::Equals(..) => unreachable!("the model has no decided parts"),
+        };
+        holds && table.map().covering(&range).count() == 1
+    }
+
+    fn commit(&mut self, batch: &Part, table: &RoutingTable) -> Reply {
+        self.commits += 1;
+        if let Some(at) = batch.checks.iter().position(|check| !self.holds(check, table)) {
+            return Reply::ConditionFailed { condition: at as u32 };
+        }
+        self.version += 1;
+        for change in &batch.changes {
+            let Change::Put(key, value) = change else { unreachable!("the tests only put") };
+            self.rows.insert(key.to_bytes(), Versioned { version: self.version, value: value.to_bytes() });
+        }
+        Reply::Written { version: self.version }
+    }
+}
+
+impl ModelCluster {
+    pub(super) fn new(shards: u32) -> Arc<Self> {
+        let table = RoutingTable::new(&pre_split(&[NodeId(1)], shards, 1));
+        let state = ModelState { now: SECOND, snapshot_latency_ns: MS, ..ModelState::default() };
+        Arc::new(Self { table, state: state.into() })
+    }
+
+    pub(super) fn caller(self: &Arc<Self>) -> Caller {
+        Caller {
+            port: self.clone(),
+            timeout_ns: 10 * SECOND,
+            once: None,
+            rechecked_rows_max: RECHECKED_ROWS_MAX,
+        }
+    }
+
+    pub(super) fn put(&self, key: impl AsRef<[u8]>, value: &'static str) {
+        let mut state = self.state.lock();
+        state.version += 1;
+        let row = Versioned { version: state.version, value: value.into() };
+        state.rows.insert(Bytes::copy_from_slice(key.as_ref()), row);
+    }
+
+    pub(super) fn delete(&self, key: &str) {
+        let mut state = self.state.lock();
+        state.version += 1;
+        state.rows.remove(key.as_bytes());
+    }
+
+    pub(super) fn snapshots_taken(&self) -> usize {
+        self.state.lock().snapshot_requests.len()
+    }
+
+    /// Fires the next timer, unless it is due after `until`. Returns whether it did.
+    fn fire_next(&self, until: Nanos) -> bool {
+        let mut state = self.state.lock();
+        let Some(next) = state.timers.first_entry().filter(|next| next.key().0 <= until) else {
+            return false;
+        };
+        let ((at, _), (slot, reply)) = next.remove_entry();
+        state.now = at;
+        drop(state);
+        slot.answer(reply);
+        true
+    }
+
+    pub(super) fn advance(&self, ns: Nanos) {
+        let until = self.now() + ns;
+        while self.fire_next(until) {}
+        self.state.lock().now = until;
+    }
+
+    /// Starts a call. The returned function advances the time until the call has ended, and returns its result.
+    pub(super) fn start<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> impl FnOnce() -> T {
+        let result = Arc::new(Mutex::new(None));
+        let filled = Arc::clone(&result);
+        spawn(async move {
+            let output = call.await;
+            *filled.lock() = Some(output);
+        });
+        move || {
+            loop {
+                if let Some(output) = result.lock().take() {
+                    return output;
+                }
+                assert!(self.fire_next(3_600 * SECOND), "the call never ends");
+            }
+        }
+    }
+
+    pub(super) fn run<T: Send + 'static>(&self, call: impl Future<Output = T> + Send + 'static) -> T {
+        self.start(call)()
+    }
+}
+
+impl Port for ModelCluster {
+    /// Each reading is a nanosecond later than the previous one.
+    fn now(&self) -> Nanos {
+        let mut state = self.state.lock();
+        state.now += 1;
+        state.now
+    }
+
+    fn wall_clock(&self) -> u64 {
+        0
+    }
+
+    fn random(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.last_number += 1;
+        state.last_number.wrapping_mul(0x9E37_79B9_7F4A_7C15)
+    }
+
+    fn sleep(&self, ns: Nanos) -> Wait {
+        self.state.lock().reply_after(ns, Reply::Done)
+    }
+
+    fn routing_table(&self) -> &RoutingTable {
+        &self.table
+    }
+
+    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+        ready(Reply::Done)
+    }
+
+    fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {
+        denial.and_then(|_| self.state.lock().grants.clone()).unwrap_or_else(|| vec![KeyRange::all()])
+    }
+
+    fn send(&self, op: Op, deadline: Nanos) -> Wait {
+        let state = &mut *self.state.lock();
+        state.requests += 1;
+        ready(match op {
+            Op::Leader(route, request) => {
+                Reply::Leader(state.serve_at_leader(route.shard.0, &request).into())
+            }
+            Op::Transact(transact, _) => state.commit(&transact.batch, &self.table),
+            Op::Snapshot { .. } if state.now + state.snapshot_latency_ns > deadline => {
+                let left_ns = deadline.saturating_sub(state.now);
+                return state.reply_after(left_ns, Reply::Refused(Refusal::DeadlinePassed));
+            }
+            Op::Snapshot { spans, .. } => {
+                let reply = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
+                return state.reply_after(state.snapshot_latency_ns, reply);
+            }
+            Op::Holder(_, request) => {
+                if let HolderRequest::Release(id) = request {
+                    state.held.remove(&(id as u64));
+                }
+                Reply::Done
+            }
+            Op::Read { query: Query::Scan { start, end, limit, reverse, view: Some(view), .. }, .. } => {
+                let Some(held) = state.held.get(&view.number) else {
+                    return ready(Reply::Refused(Refusal::ViewGone));
+                };
+                let (rows, has_more) = rows_in(held, &KeyRange { start, end }, limit, reverse);
+                Reply::Rows { rows, rest: if has_more { Rest::More } else { Rest::Nothing } }
+            }
+            other => unreachable!("the model does not serve {other:?}"),
+        })
+    }
+}
