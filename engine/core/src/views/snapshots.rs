@@ -9,7 +9,7 @@
 //!   if it were the only snapshot.
 //!
 //! While the charges exceed the budget, the snapshot that holds the most is ended. Its charges would be the wrong
-//! measure: a short query is charged for the rows that it shares with an older report, but ending it does not free them.
+//! measure: a short query is charged for the rows that it shares with an older report, but ending it frees none.
 //!
 //! The views of plain scans count against the write buffer instead, and a backup's checkpoints are saved to disk.
 
@@ -218,8 +218,8 @@ mod tests {
         Footprint { generation, written: 0, bytes }
     }
 
-    /// Holds views under a budget of 100 bytes. Each has a snapshot, a shard and a footprint, and they are numbered from
-    /// 1. A snapshot's id is also the time at which it was taken.
+    /// Holds views under a budget of 100 bytes. Each has a snapshot, a shard and a footprint, and their numbers start
+    /// at 1. A snapshot's id is also the time at which it was taken.
     fn holding(views: &[(u64, u64, Footprint)]) -> Snapshots {
         let mut snapshots = Snapshots { budget: 100, ..Snapshots::default() };
         for (number, &(id, shard, footprint)) in (1..).zip(views) {
