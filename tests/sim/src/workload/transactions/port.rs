@@ -80,7 +80,7 @@ impl TransactionHarness {
             long_percent: if seed.is_multiple_of(5) { 5 } else { 0 },
             staging_percent: 50,
             rare_percent: if plan.machine == Machine::RealStore { 12 } else { 0 },
-            snapshot_calls_percent: if plan.load.has_snapshot_calls { 15 } else { 0 },
+            snapshot_calls_percent: if plan.load.has_snapshot_calls { 25 } else { 0 },
             // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
             is_mixed: seed % 4 == 3,
             gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
