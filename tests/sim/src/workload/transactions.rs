@@ -453,14 +453,17 @@ impl Cluster {
                     .filter(|(_, stats)| stats.table_bytes + stats.optimistic_bytes > 0),
             )
         };
-        // An optimistic lock whose release was lost lasts for 30 s.
-        for _ in 0..500 {
+        // A read that timed out, or whose release was lost, leaves an optimistic lock for 40 s. That can happen at the
+        // very end of an operation, so the operations and the locks each have their own 50 s.
+        let (mut busy_steps, mut idle_steps) = (0, 0);
+        while busy_steps.max(idle_steps) < 500 {
             self.run_for(SEC / 10)?;
-            if self.transactions.in_flight == 0
-                && self.transactions.jobs.is_empty()
-                && locked(self).is_empty()
-            {
+            if self.transactions.in_flight > 0 || !self.transactions.jobs.is_empty() {
+                busy_steps += 1;
+            } else if locked(self).is_empty() {
                 return Ok(());
+            } else {
+                idle_steps += 1;
             }
         }
         Err(Violation::new(

@@ -194,6 +194,12 @@ fn a_watch_reloads_the_rows_of_a_shard_that_is_recovered_frozen() {
     passes_combined(1_798_900_000_290);
 }
 
+/// The last read of a slow operation times out, so its optimistic lock stays until it expires.
+#[test]
+fn lock_of_a_read_that_timed_out_expires() {
+    passes_with_merges(1_799_101_282_000);
+}
+
 fn passes_combined(seed: u64) {
     let mut plan = RunPlan::draw(seed);
     plan.add_transactions();
