@@ -185,7 +185,8 @@ impl Cluster {
     }
 
     /// Checks that every shard elects a leader without any request prompting it, and then accepts a write, all
-    /// within ten election timeouts. Returns how long that took.
+    /// within ten election timeouts. The limit is extended for as long as followers are receiving a backlog of
+    /// uncommitted entries. Returns how long it took.
     ///
     /// # Errors
     /// Returns a violation that describes the shards without a leader or without a successful write.
@@ -200,26 +201,38 @@ impl Cluster {
         let keys: BTreeMap<ShardId, u32> = keys.collect();
         let within = LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
         self.require_leaders(within)?;
-        let left = within - (self.now() - begun_at).min(within);
-        let have_all_succeeded = self.run_until(left, |cluster| {
-            let mut have_all_succeeded = true;
-            for &key in keys.values() {
-                have_all_succeeded &= cluster.workload.probe(
-                    &mut cluster.world,
-                    &cluster.checkers,
-                    FIRST_WRITE_PROBE + key,
-                    |clients, now, client| clients.put(now, client, key),
-                );
+        let mut left = within - (self.now() - begun_at).min(within);
+        // An earlier leader may have accepted megabytes that it could not replicate. No write can commit before them.
+        let backlogs = Vec::from_iter(keys.keys().filter_map(|&shard| self.world.backlog(shard)));
+        loop {
+            let before = self.world.entries_missing(&backlogs);
+            if self.run_until(left, |cluster| cluster.probe_writes(&keys))? {
+                return Ok(self.now() - begun_at);
             }
-            have_all_succeeded
-        })?;
-        if have_all_succeeded {
-            return Ok(self.now() - begun_at);
+            if self.world.entries_missing(&backlogs) >= before {
+                break;
+            }
+            left = within;
         }
         let missing = keys.iter().filter(|(_, key)| self.outcome(FIRST_WRITE_PROBE + **key) != Some(true));
         let missing: Vec<String> = missing.map(|(shard, _)| self.world.describe(*shard)).collect();
-        let detail = format!("no write within {} ms after healing:\n{}", within / MS, missing.join("\n"));
+        let waited_ms = (self.now() - begun_at) / MS;
+        let detail = format!("no write within {waited_ms} ms after healing:\n{}", missing.join("\n"));
         Err(Violation::new("liveness", detail))
+    }
+
+    /// Starts or repeats a put of each key. Returns whether all of them have succeeded.
+    fn probe_writes(&mut self, keys: &BTreeMap<ShardId, u32>) -> bool {
+        let mut have_all_succeeded = true;
+        for &key in keys.values() {
+            have_all_succeeded &= self.workload.probe(
+                &mut self.world,
+                &self.checkers,
+                FIRST_WRITE_PROBE + key,
+                |clients, now, client| clients.put(now, client, key),
+            );
+        }
+        have_all_succeeded
     }
 
     /// Runs the final checks. Waits for open operations, reads every key, waits for the replicas to converge, and

@@ -4,7 +4,7 @@ use crate::plan::MetaShardMode;
 use crate::record::coverage::Role;
 use crate::world::node::Node;
 use crate::world::{World, index};
-use floe_raft::{Mark, Raft, Term};
+use floe_raft::{Index, Mark, Raft, Term};
 use floe_shard::{Descriptor, MultiRaft, NodeId, ReplicaPlace, ShardId};
 
 impl World {
@@ -43,6 +43,21 @@ impl World {
             Some((raft.term(), index(node.id)))
         };
         self.multi_rafts().filter_map(leads).max().map(|(_, node)| node)
+    }
+
+    /// Returns the shard and its leader's last index, if the leader has more than a megabyte of uncommitted entries.
+    pub(crate) fn backlog(&self, shard: ShardId) -> Option<(ShardId, Index)> {
+        let raft = self.raft_on(self.leader(shard)?, shard)?;
+        (raft.uncommitted_log_bytes() > 1 << 20).then(|| (shard, raft.last_mark().index))
+    }
+
+    /// Counts the entries that the running replicas of these shards lack, up to the given indexes.
+    pub(crate) fn entries_missing(&self, backlogs: &[(ShardId, Index)]) -> u64 {
+        let missing = |&(shard, last): &(ShardId, Index)| -> u64 {
+            let rafts = self.multi_rafts().filter_map(|(_, multi)| multi.raft(shard));
+            rafts.map(|raft| last.saturating_sub(raft.last_mark().index)).sum()
+        };
+        backlogs.iter().map(missing).sum()
     }
 
     /// Returns the newest descriptor of a shard that a running replica has applied, or else the one in `shards`.

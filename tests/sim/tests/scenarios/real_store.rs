@@ -56,3 +56,12 @@ fn node_that_dies_during_its_upgrade_still_counts_as_older() {
     plan.configure(None, Some(true));
     assert_eq!(run(plan).failure, None);
 }
+
+/// Two leaders hold 10 MB of uncommitted entries, more than their followers' small WALs may take. The followers then
+/// accept one append per round trip, which is slow but must not stop.
+#[test]
+fn uncommitted_backlog_larger_than_the_wal_limit_is_replicated() {
+    let mut plan = RunPlan::draw(21941);
+    plan.configure(None, Some(true));
+    assert_eq!(run(plan).failure, None);
+}
