@@ -2,7 +2,6 @@
 
 use super::calls::CallKind;
 use super::*;
-use crate::record::rare_events::SnapshotCallCounts;
 use std::collections::BTreeSet;
 
 fn run(seed: u64, only: Option<BTreeSet<u64>>) -> Report {
@@ -24,8 +23,8 @@ fn scenarios_pass_and_exercise_every_feature() {
     for name in features.into_iter().chain(gets).chain(["stalls", "losses", "leader changes", "crashes"]) {
         assert!(totals.get(name).is_some_and(|count| *count >= 100), "too few {name}: {totals:?}");
     }
-    for (name, _) in SnapshotCallCounts::default().named() {
-        assert!(totals[name] > 0, "no {name}: {totals:?}");
+    for name in ["widenings", "shared snapshots", "commits on snapshots", "conflicts on snapshots"] {
+        assert!(totals[name] >= 30, "too few {name}: {totals:?}");
     }
 }
 
