@@ -46,6 +46,8 @@ pub struct Counters {
     pub leadership_transfers: u64,
     /// Those of [`BACKGROUND_COUNTERS`] that the nodes have, by name.
     pub background: BTreeMap<&'static str, u64>,
+    /// The current size of the memtables.
+    pub write_buffer_bytes: u64,
     /// The CPU time of nodes in other processes. Like `rss_bytes`, it is 0 for nodes in this process.
     pub cpu: Duration,
     pub rss_bytes: u64,
@@ -65,6 +67,7 @@ impl Counters {
             elections_started: 0,
             leadership_transfers: 0,
             background: BTreeMap::new(),
+            write_buffer_bytes: 0,
             cpu,
             rss_bytes: 0,
         }
@@ -83,6 +86,7 @@ impl Counters {
         self.entries += metric("wal_entries");
         self.elections_started += metric("elections");
         self.leadership_transfers += metric("hand_overs");
+        self.write_buffer_bytes += metric("write_buffer_bytes");
     }
 
     /// Returns the increase since the earlier reading `before`.

@@ -20,6 +20,10 @@ use std::time::{Duration, Instant};
 
 /// Loading and verification give up if nothing succeeds for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the rows are compacted before the benchmark gives up on emptying the memtables.
+const COMPACT_PASSES_MAX: usize = 5;
+/// How long the nodes may take to free the memtables that a compaction has flushed.
+const FREE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of callers for loading and verification, which are not measured.
 const UNMEASURED_CALLERS: usize = 1024;
 
@@ -144,7 +148,7 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// Empties the memtables of all replicas, and leaves each with one sorted run.
+    /// Empties the memtables of all replicas, and leaves each with one sorted run. Fails if rows remain in memory.
     pub fn compact(&mut self) -> Result<(), BenchError> {
         if self.is_compacted {
             return Ok(());
@@ -153,14 +157,36 @@ impl<'a> Testbed<'a> {
         let replicas = u64::from(self.options.shards()) * u64::from(self.options.replicas());
         let progress = Progress::new("compact", replicas);
         let client = self.client().with_timeout(PROGRESS_TIMEOUT);
-        let report =
-            client.admin().compact_blocking(.., |report| progress.at(report.replicas, String::new))?;
-        if let Some(failure) = report.failures.first() {
-            return Err(BenchError::Command { message: format!("cannot compact the rows: {failure}") });
+        let failed =
+            |reason: &str| BenchError::Command { message: format!("cannot compact the rows: {reason}") };
+        // A replica compacts only what it has applied, so a follower that lags needs another pass.
+        for _ in 0..COMPACT_PASSES_MAX {
+            let report =
+                client.admin().compact_blocking(.., |report| progress.at(report.replicas, String::new))?;
+            if let Some(failure) = report.failures.first() {
+                return Err(failed(failure));
+            }
+            if self.await_empty_memtables() {
+                let seconds = start.elapsed().as_secs_f64();
+                progress.finish(&format!("{} replicas in {seconds:.1} s", report.replicas));
+                self.is_compacted = true;
+                return Ok(());
+            }
         }
-        progress.finish(&format!("{} replicas in {:.1} s", report.replicas, start.elapsed().as_secs_f64()));
-        self.is_compacted = true;
-        Ok(())
+        let left = self.host.nodes().counters().write_buffer_bytes;
+        Err(failed(&format!("{left} bytes are still in memtables")))
+    }
+
+    /// Waits for the nodes to free their flushed memtables. Returns whether none are left.
+    fn await_empty_memtables(&self) -> bool {
+        let start = Instant::now();
+        while self.host.nodes().counters().write_buffer_bytes > 0 {
+            if start.elapsed() > FREE_TIMEOUT {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        true
     }
 
     fn verify(&mut self, label: &str) -> Tally {

@@ -228,8 +228,8 @@ impl Admin {
 
     /// Compacts every replica that has keys in the range, and blocks until that is done.
     ///
-    /// Each such shard is rewritten in full, with the current compression setting and without deleted or
-    /// overwritten rows. `progress` is called about once a second.
+    /// Each such replica flushes its memtables and rewrites its SSTables in full, with the current compression setting
+    /// and without deleted or overwritten rows. `progress` is called about once a second.
     ///
     /// # Errors
     /// The meta shard does not respond, or the caller lacks the role `admin`. A node that is down is listed as a

@@ -15,6 +15,7 @@ use super::LsmStore;
 use crate::estimate::estimate;
 use crate::memtable::Entry;
 use crate::transfer::export::{TreeExport, UnflushedState};
+use crate::tree::Tree;
 use crate::view::LsmView;
 
 /// A flush of less than this takes longer to sync than to write.
@@ -102,14 +103,22 @@ impl StoreInternals for LsmStore {
     }
 
     fn compact(&mut self, up_to: Index) -> Compacting {
-        let Some(tree) = self.tree_handle.tree() else { return Compacting::Done };
-        if tree.tables().flushed.as_ref().is_none_or(|flushed| flushed.index < up_to) {
+        // A store has no tree before its first flush. Its rows are then in memtables, or in its parent's tree.
+        let is_empty = self.published_tables().is_none()
+            && self.sealed.is_empty()
+            && self.active.get_mut().drained().is_empty();
+        if is_empty {
+            return Compacting::Done;
+        }
+        let is_flushed =
+            |tree: &&Tree| tree.tables().flushed.as_ref().is_some_and(|flushed| flushed.index >= up_to);
+        let Some(tree) = self.tree_handle.tree().filter(is_flushed) else {
             // Report a failure only once, so that the operator's next request tries again.
             if std::mem::take(&mut self.has_failed_flush) {
                 return Compacting::Failed("its last flush has failed; see the node's log".into());
             }
             return Compacting::NeedsFlush;
-        }
+        };
         let is_done = tree.rewrite_up_to(up_to);
         self.stores.compact(&self.tree_handle);
         match is_done {

@@ -57,6 +57,27 @@ fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
 }
 
 #[test]
+fn manual_compaction_flushes_a_store_without_sstables_unless_it_is_empty() {
+    for is_deleted in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
+        assert_eq!(store.compact(1), Compacting::Done);
+        if is_deleted {
+            apply(&mut store, 2, &payload(WriteBatch::new().delete_range("a", "z")));
+        } else {
+            put(&mut store, 2, "key", "value");
+        }
+        assert_eq!(store.compact(2), Compacting::NeedsFlush);
+        let flush = store.flush(&head(2)).unwrap();
+        assert_eq!(store.compact(2), Compacting::NeedsFlush, "while the first flush is running");
+        saved(flush);
+        assert_eq!(store.compact(2), Compacting::InProgress);
+        while store.compact_now() {}
+        assert_eq!((store.compact(2), store.table_runs()), (Compacting::Done, usize::from(!is_deleted)));
+    }
+}
+
+#[test]
 fn write_pressure_grows_with_run_count_and_clears_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);

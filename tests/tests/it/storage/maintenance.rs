@@ -79,6 +79,31 @@ fn compact_shrinks_replicas_of_range_and_reports_down_node() {
 }
 
 #[test]
+fn compact_moves_rows_into_sstables_from_new_restarted_and_split_shards() {
+    let mut cluster = start_cluster(1, |node| node.boundaries(["b", "c"]).set("store.compression", "none"));
+    let compact_to = |engine: &Engine, replicas: u64, bytes: std::ops::Range<u64>| {
+        let report = engine.client().admin().compact_blocking(.., |_| {}).unwrap();
+        assert_eq!((report.replicas, report.failures), (replicas, Vec::new()));
+        eventually(|| holds(metric(engine, "store_disk_bytes"), |found| bytes.contains(found)));
+        eventually(|| holds(metric(engine, "write_buffer_bytes"), |found| *found == 0));
+    };
+    eventually(|| cluster.client(1).put_blocking("c", vec![7; 20_000]));
+    cluster.stop(1);
+    cluster.restart(1).unwrap();
+    eventually(|| cluster.client(1).get_blocking("c"));
+    compact_to(cluster.engine(1), 3, 20_000..100_000);
+
+    fill(&cluster.client(1), "a");
+    compact_to(cluster.engine(1), 3, 1_000_000..1_300_000);
+
+    fill(&cluster.client(1), "b");
+    for key in ["a500", "b500"] {
+        eventually(|| cluster.client(1).split_blocking(key));
+    }
+    compact_to(cluster.engine(1), 5, 2_000_000..2_500_000);
+}
+
+#[test]
 fn writers_are_throttled_not_rejected_while_scans_pin_write_buffer() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();

@@ -185,12 +185,6 @@ fn long_report_ends_over_budget_and_short_queries_survive() {
     let cluster =
         start_cluster(1, |builder| builder.set("shards", 1).set("store.write_buffer_bytes", "16MiB"));
     let client = cluster.client(1).with_timeout(GUARD);
-    // A compaction flushes the memtable once the shard has SSTables, so fill half of the write buffer first.
-    for row in 0..9 {
-        eventually(|| client.put_blocking(row.to_string(), vec![0; 1 << 20]));
-    }
-    await_that("the shard has flushed", || cluster.engine(1).metrics().store_flushes > 0);
-    client.admin().compact_blocking(.., |_| {}).unwrap();
 
     // The flush leaves the snapshot as the only holder of the rows in memory.
     let snapshot_of = |rows: usize, round: u8| {
