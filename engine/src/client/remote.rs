@@ -81,7 +81,7 @@ use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, OnceLock};
 
 /// The connections of a remote client. Dropping it closes them, and writes that were sent but not answered then
-/// have an unknown outcome.
+/// have an unknown outcome. Only the releases of snapshots are still sent (`remote/lane.rs`).
 pub(crate) struct Remote {
     /// The first lane also performs the range lookups.
     lanes: Vec<ClientLane>,
@@ -92,7 +92,7 @@ struct LaneShared {
     table: Mutex<RequestTable>,
     /// Wakes the I/O thread.
     event_fd: EventFd,
-    /// Wakes the thread that is connecting and waits for the first ranges.
+    /// Wakes the thread that waits for the first ranges, or for the lane to finish.
     changed: Condvar,
     routing_table: Arc<RoutingTable>,
     /// Whether the client intends to read and write rows, rather than only administer. A node that has reached its

@@ -6,7 +6,7 @@
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
 use bytes::Bytes;
-use floe_core::op::{Op, OpClass, Reply};
+use floe_core::op::{HolderRequest, Op, OpClass, Reply};
 use floe_core::protocol::codec::{PlainAnswer, PlainRequest, UnlockedGet};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
@@ -80,6 +80,11 @@ impl Call {
             Self::Plain(call) => matches!(call.request, PlainRequest::Write { .. }),
             Self::Op(request, _) => request.has_side_effects(),
         }
+    }
+
+    /// Whether the call releases a snapshot that the application has dropped.
+    pub(super) fn is_snapshot_release(&self) -> bool {
+        matches!(self, Self::Op(op, _) if matches!(**op, Op::Holder(_, HolderRequest::Release(_))))
     }
 
     /// Whether a correct node could give this response.

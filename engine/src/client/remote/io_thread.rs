@@ -102,7 +102,7 @@ pub(super) struct IoThread {
 }
 
 impl IoThread {
-    /// Runs until the client is dropped.
+    /// Runs until the client has been dropped and its snapshots are released.
     pub(super) fn run(inner: Arc<LaneShared>) {
         let mut io_thread = Self {
             link_ios: Vec::new(),
@@ -116,7 +116,7 @@ impl IoThread {
             buffer: vec![0; BUFFER_BYTES],
             inner,
         };
-        while !io_thread.inner.table.lock().closed {
+        while !io_thread.inner.table.lock().is_finished() {
             let now = clock::now();
             io_thread.tick_table(now);
             for link_id in 0..io_thread.link_ios.len() {
@@ -134,6 +134,7 @@ impl IoThread {
                 io_thread.receive(link_id).unwrap_or_else(|reason| io_thread.on_down(link_id, reason));
             }
         }
+        io_thread.inner.changed.notify_all();
     }
 
     fn tick_table(&mut self, now: Nanos) {
@@ -391,6 +392,9 @@ impl IoThread {
     /// Returns when the thread next has work to do. If it has nothing to send, also marks it as asleep, so that the
     /// next caller wakes it.
     fn wake_at(&self, table: &mut RequestTable, now: Nanos) -> Nanos {
+        if table.is_finished() {
+            return now;
+        }
         let has_frame = self
             .connections()
             .any(|(link_id, connection)| connection.writer.is_empty() && table.links[link_id].has_frame());

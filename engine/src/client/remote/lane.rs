@@ -20,8 +20,14 @@ use std::time::Duration;
 
 /// How long [`ClientLane::connect`] waits for the first node to respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the thread of a dropped lane keeps trying to release snapshots.
+const LINGER_NS: Nanos = 1_000_000_000;
+/// How long `drop` waits for those releases, in case the process is about to exit.
+const DROP_TIMEOUT: Duration = Duration::from_millis(100);
+const THREAD_NAME: &str = "floe-client";
 
-/// Dropping a lane stops its thread, closes its connections and fails its pending calls.
+/// Dropping a lane fails its pending calls, except for the releases of snapshots. Once those have ended, its thread
+/// stops and closes the connections.
 pub(super) struct ClientLane(pub(super) Arc<LaneShared>);
 
 impl ClientLane {
@@ -51,7 +57,7 @@ impl ClientLane {
         // From here on, an error drops `lane`, which ends the thread.
         let lane = Self(inner);
         let inner = Arc::clone(&lane.0);
-        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || IoThread::run(inner));
+        let thread = thread::Builder::new().name(THREAD_NAME.into()).spawn(move || IoThread::run(inner));
         thread.map_err(ConnectError::Thread)?;
         let began = clock::now();
         if lane.await_map(began + SILENT_AFTER_NS).is_err() {
@@ -113,11 +119,13 @@ impl ClientLane {
 
 impl Drop for ClientLane {
     fn drop(&mut self) {
-        let mut table = self.0.table.lock();
-        table.closed = true;
-        let left = table.take_all();
-        drop(table);
+        let failed = self.0.table.lock().close(clock::now() + LINGER_NS);
         self.0.event_fd.ring();
-        deliver(left);
+        deliver(failed);
+        // A task that runs on an I/O thread may hold the client's last handle. That thread cannot wait for itself.
+        if thread::current().name() != Some(THREAD_NAME) {
+            let mut table = self.0.table.lock();
+            self.0.changed.wait_while_for(&mut table, |table| !table.is_finished(), DROP_TIMEOUT);
+        }
     }
 }

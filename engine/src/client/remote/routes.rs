@@ -100,7 +100,7 @@ pub(super) struct RequestTable {
     pub(super) links: Pool,
     /// Whether any node has reported ranges yet.
     pub(super) has_ranges: bool,
-    pub(super) closed: bool,
+    is_closed: bool,
     /// The I/O thread is asleep, and must be woken for a new request.
     pub(super) is_asleep: bool,
     /// The cluster of the first node that responded, or 0 before that.
@@ -589,12 +589,24 @@ impl RequestTable {
         Some(Refusal::Unavailable { reason })
     }
 
-    /// Fails all pending requests, because the client is being dropped.
-    pub(super) fn take_all(&mut self) -> Vec<CallResult> {
-        let ids = self.requests.ids_of(|_| true);
-        let mut all = self.expire_lookups(Nanos::MAX);
-        all.extend(ids.into_iter().filter_map(|id| self.remove(id)).map(unanswered));
-        all
+    /// Fails the pending requests, because the client is being dropped. Only the releases of snapshots continue, until
+    /// `deadline` at the latest.
+    pub(super) fn close(&mut self, deadline: Nanos) -> Vec<CallResult> {
+        self.is_closed = true;
+        self.earliest = self.earliest.min(deadline);
+        let mut failed = self.expire_lookups(Nanos::MAX);
+        for id in self.requests.ids_of(|_| true) {
+            match self.requests.get_mut(id).filter(|pending| pending.call.is_snapshot_release()) {
+                Some(release) => release.deadline = release.deadline.min(deadline),
+                None => failed.extend(self.remove(id).map(unanswered)),
+            }
+        }
+        failed
+    }
+
+    /// Whether the table is closed and its last request has ended.
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_closed && self.requests.is_empty()
     }
 
     /// Updates the members, and closes the unused connections to nodes that have left.

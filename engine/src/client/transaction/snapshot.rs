@@ -22,6 +22,10 @@ use std::time::Duration;
 /// The snapshot lasts until its last clone, scan and transaction are dropped. It ends early if a node that holds a
 /// part of it stops, does not hear from this client for 30 s, or runs short of disk space or of memory for
 /// snapshots. Its reads then fail with [`ReadError::SnapshotGone`].
+///
+/// Dropping it releases it in the background. If that is still in progress when the last handle of a remote client is
+/// dropped, the drop waits for up to 100 ms, and the client keeps trying for a second. If the process exits before the
+/// nodes have the release, or without dropping its client, they hold the snapshot for another 30 s.
 #[derive(Clone)]
 pub struct Snapshot {
     client: Client,
@@ -175,8 +179,9 @@ impl Snapshot {
     ///
     /// Its reads never conflict. Instead they become the conditions of the commit, which fails with a conflict if any
     /// of their rows has been inserted, changed or deleted since the snapshot. A commit that writes is therefore
-    /// strictly serializable, however old the snapshot is. Without writes, it succeeds without a request. Reads must
-    /// stay within the snapshot's ranges, but writes may go anywhere. To retry, begin again on a newer snapshot.
+    /// strictly serializable however old the snapshot is, unless `floe recover` has lost writes in the meantime.
+    /// Without writes, it succeeds without a request. Reads must stay within the snapshot's ranges, but writes may go
+    /// anywhere. To retry, begin again on a newer snapshot.
     ///
     /// # Snapshot isolation
     /// Reads through [`Transaction::unchecked`] see the same snapshot and the transaction's own writes, but are not

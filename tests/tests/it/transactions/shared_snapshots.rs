@@ -6,7 +6,7 @@ use crate::fixture::{GUARD, await_that, block_on, eventually, side_by_side};
 use floe::{Bytes, Client, KeyRange, NodeId, ReadError, ScanOptions};
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -47,6 +47,22 @@ fn client_releases_its_snapshot_when_that_is_too_old() {
     await_that("the snapshot is counted", || held() == 1);
     drop(snapshot);
     await_that("the old snapshot is released", || held() == 0);
+}
+
+#[test]
+fn dropping_a_remote_client_releases_its_snapshots() {
+    let cluster = cluster(1, "lsm");
+    let held = || cluster.engine(1).metrics().snapshots_held;
+    let clients = Vec::from_iter((0..10).map(|_| cluster.connect().unwrap().with_timeout(GUARD)));
+    for client in &clients {
+        client.snapshot_all_blocking(HOUR).unwrap();
+    }
+    let plain = clients[0].snapshot_blocking(&[KeyRange::all()]).unwrap();
+    await_that("the snapshots are counted", || held() > 0);
+    let dropped_at = Instant::now();
+    drop((plain, clients));
+    await_that("the snapshots are released", || held() == 0);
+    assert!(dropped_at.elapsed() < Duration::from_secs(20), "the snapshots have expired instead");
 }
 
 #[test]

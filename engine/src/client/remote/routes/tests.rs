@@ -204,3 +204,16 @@ fn response_without_a_lock_completes_only_a_transaction_get() {
         assert_eq!(*reply, expected);
     }
 }
+
+#[test]
+fn closed_table_sends_only_releases_of_snapshots_until_its_deadline() {
+    let mut table = table_with_sent(plain(GET));
+    let release = Op::Holder(NodeId(1), floe_core::op::HolderRequest::Release(7));
+    for call in [plain(WRITE), Call::Op(Box::new(release), Slot::new()), boxed_op(WRITE)] {
+        table.start(call, 200 * SEC);
+    }
+    assert_eq!(table.close(101 * SEC).len(), 3);
+    let sent = [0, 1].map(|link_id| table.take_requests(link_id, 100 * SEC).message_count());
+    assert_eq!((sent[0] + sent[1], table.is_finished()), (1, false));
+    assert_eq!((table.tick(101 * SEC + GRACE_NS).len(), table.is_finished()), (1, true));
+}
