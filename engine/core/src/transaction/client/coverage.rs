@@ -6,6 +6,7 @@
 
 use super::{Caller, Views};
 use crate::error::ReadError;
+use crate::routing::routing_table::RoutingTable;
 use crate::transaction::common::{RANGES_MAX, merged};
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
@@ -52,6 +53,24 @@ pub(super) fn whole_shards(ranges: &[KeyRange], map: &ShardMap) -> Vec<KeyRange>
     merged(extended)
 }
 
+/// Adds the shards of some spans to sorted and disjoint ranges, whose number thus does not grow with the reads.
+pub(super) fn add_shards(
+    ranges: &mut Vec<KeyRange>,
+    spans: impl IntoIterator<Item = Span>,
+    table: &RoutingTable,
+) {
+    let is_covered = |span: &Span| {
+        let preceding = ranges.partition_point(|range| &range.start[..] <= span.start());
+        ranges[..preceding].last().is_some_and(|range| span.is_within(range))
+    };
+    let missing =
+        Vec::from_iter(spans.into_iter().filter(|span| !is_covered(span)).map(|span| span.to_range()));
+    if !missing.is_empty() {
+        ranges.extend(whole_shards(&merged(missing), &table.map()));
+        *ranges = merged(std::mem::take(ranges));
+    }
+}
+
 /// Reduces sorted and disjoint ranges to at most `count_max`, by closing the gaps that have the fewest shards.
 fn with_gaps_closed(ranges: &[KeyRange], count_max: usize, map: &ShardMap) -> Vec<KeyRange> {
     if ranges.len() <= count_max {
@@ -78,7 +97,6 @@ fn intersections(wanted: &[KeyRange], readable: &[KeyRange]) -> Vec<KeyRange> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing::routing_table::RoutingTable;
     use floe_shard::{NodeId, pre_split};
 
     fn range(start: &'static str, end: &'static str) -> KeyRange {
@@ -92,6 +110,18 @@ mod tests {
         table.learn(&shards[1..2]);
         let extended = whole_shards(&[range("b", "c"), range("0", "1"), range("a", "b")], &table.map());
         assert_eq!(extended, [range("0", "1"), shards[1].range.clone()]);
+    }
+
+    #[test]
+    fn many_keys_add_only_their_shards() {
+        let shards = pre_split(&[NodeId(1)], 16, 1);
+        let table = RoutingTable::new(&shards);
+        let mut ranges = Vec::new();
+        for number in 0..1_000 {
+            let keys = [format!("a{}", number % 300), format!("1{number}")];
+            add_shards(&mut ranges, keys.map(|key| Span::Key(key.as_bytes().into())), &table);
+        }
+        assert_eq!(ranges, [shards[3].range.clone(), shards[6].range.clone()]);
     }
 
     #[test]

@@ -366,7 +366,7 @@ impl Transaction {
     /// # Errors
     /// The same as for [`Transaction::get`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, TransactError> {
-        let mut pages = self.pages(options);
+        let mut pages = self.pages(options).read_to_end();
         let deadline = self.deadline();
         let mut rows = Vec::new();
         while let Some(page) = pages.next_by(deadline).await? {
@@ -445,11 +445,6 @@ impl Transaction {
             }
             Span::from(piece)
         };
-
-        // A scan without a limit is going to read the rest of its range too, even if this attempt fails before that.
-        if u32::try_from(limit).is_err() {
-            self.on_touched([piece.clone()]);
-        }
 
         // Whether a mutated row still exists may depend on its stored value.
         let is_keys_only = read_options.is_keys_only && !self.state()?.writes.has_mutations();

@@ -28,27 +28,34 @@ struct PacerState {
 }
 
 impl SnapshotPacer {
-    /// Waits until the rest is over, and for at least `wait_ns_min`. Leaves at least half of the time until the
-    /// deadline for the request.
+    /// Waits until the rest is over, and for at least `wait_ns_min`. Waits for at most `REST_NS_MAX`, and leaves
+    /// at least half of the time until the deadline for the request.
     pub(super) async fn wait(&self, port: &dyn Port, wait_ns_min: Nanos, deadline: Nanos) {
-        let now = port.now();
-        let rest_ns = self.0.lock().rest_until.saturating_sub(now);
-        let wait_ns = rest_ns.max(wait_ns_min).min(deadline.saturating_sub(now) / 2);
-        if wait_ns > 0 {
-            port.sleep(wait_ns).await;
+        let began = port.now();
+        let latest = began + REST_NS_MAX.min(deadline.saturating_sub(began) / 2);
+        // The response to a concurrent request may extend the rest in the meantime.
+        let mut waited_until = began;
+        loop {
+            let until = self.0.lock().rest_until.max(began + wait_ns_min).min(latest);
+            if until <= waited_until {
+                return;
+            }
+            port.sleep(until - waited_until).await;
+            waited_until = until.max(port.now());
         }
     }
 
-    /// Begins the rest after a request. `views` is `None` if it has failed.
+    /// Begins or extends the rest after a request. `views` is `None` if it has failed.
     pub(super) fn on_response(&self, requested_at: Nanos, now: Nanos, views: Option<&Views>) {
         let states = views.map_or_else(Vec::new, Views::shard_states);
         let mut pacer = self.0.lock();
         // If no log index has advanced since the previous snapshot, nobody is writing and no rest is needed.
         let is_unchanged = views.is_some() && states == pacer.previous_states;
         pacer.previous_states = states;
-        // Of concurrent requests only the first to finish counts. The others have also waited for it at the node.
-        if !is_unchanged && pacer.rest_until <= requested_at {
-            pacer.rest_until = now + REST_NS_MAX.min(REST_PER_REQUEST * now.saturating_sub(requested_at));
+        // A request that arrives during another's round gets a round of its own, so it needs a rest too.
+        if !is_unchanged {
+            let rest_ns = REST_NS_MAX.min(REST_PER_REQUEST * now.saturating_sub(requested_at));
+            pacer.rest_until = pacer.rest_until.max(now + rest_ns);
         }
     }
 }

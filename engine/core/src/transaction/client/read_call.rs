@@ -16,7 +16,7 @@
 //! discarded, even if it has ignored the error.
 
 use super::conflict::ConflictReason;
-use super::coverage::{ReadableSnapshot, whole_shards};
+use super::coverage::{ReadableSnapshot, add_shards, whole_shards};
 use super::retry::final_result;
 use super::{Caller, SnapshotCache, Transaction};
 use crate::error::{ReadError, TransactError};
@@ -156,13 +156,14 @@ impl Transaction {
     /// The keys that this attempt has read, or has tried to read.
     fn touched_ranges(&self) -> Vec<KeyRange> {
         let reader = self.shared.reader.state.lock();
-        Vec::from_iter(reader.reads.spans().chain(&reader.touched).map(Span::to_range))
+        Vec::from_iter(reader.reads.spans().map(Span::to_range).chain(reader.touched.iter().cloned()))
     }
 
     /// In an attempt of `Client::read`, makes the next snapshot cover spans that the read set does not show.
     pub(super) fn on_touched(&self, spans: impl IntoIterator<Item = Span>) {
         if self.shared.kind.is_read_attempt() {
-            self.shared.reader.state.lock().touched.extend(spans);
+            let table = self.port().routing_table();
+            add_shards(&mut self.shared.reader.state.lock().touched, spans, table);
         }
     }
 }

@@ -36,7 +36,7 @@ use crate::routing::task::{Promise, spawn, yield_now};
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span, Token};
-use floe_shard::{Descriptor, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
+use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -75,8 +75,9 @@ pub(super) struct ReadState {
     pub(super) reads: ReadSet,
     pub(super) read_validator: ReadValidator,
     pub(super) queue_position: QueuePosition,
-    /// In an attempt of `Client::read`, the spans that its next snapshot must cover in addition to `reads`.
-    pub(super) touched: Vec<Span>,
+    /// In an attempt of `Client::read`, the shards that its next snapshot must cover in addition to `reads`, as sorted
+    /// and disjoint ranges.
+    pub(super) touched: Vec<KeyRange>,
     /// A read whose rows a queued call is about to write, so that a commit would most likely fail.
     claimed: Option<Span>,
     /// The first conflict that was found.

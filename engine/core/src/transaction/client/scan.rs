@@ -34,6 +34,7 @@ impl Transaction {
             rows_left: if limit == 0 { usize::MAX } else { limit },
             page_rows: len_limit(PAGE_ROWS_MAX),
             read_options: Reads { reverse, ..Reads::default() },
+            is_read_to_end: false,
         }
     }
 
@@ -63,7 +64,7 @@ impl Transaction {
         &self,
         range: R,
     ) -> impl Future<Output = Result<u64, TransactError>> + Send + use<R> {
-        let mut pages = self.scan_range(range).keys_only().pages;
+        let mut pages = self.scan_range(range).keys_only().pages.read_to_end();
         async move {
             let mut count = 0;
             while let Some(page) = pages.next().await {
@@ -78,7 +79,9 @@ impl Transaction {
     /// # Errors
     /// The same as for [`Transaction::get`].
     pub fn count_blocking(&self, range: impl KeyBounds) -> Result<u64, TransactError> {
-        self.scan_range(range).keys_only().into_iter().try_fold(0, |count, key| key.map(|_| count + 1))
+        let mut keys = self.scan_range(range).keys_only();
+        keys.pages = keys.pages.read_to_end();
+        keys.into_iter().try_fold(0, |count, key| key.map(|_| count + 1))
     }
 }
 
@@ -97,9 +100,16 @@ pub struct TransactionPages {
     rows_left: usize,
     page_rows: usize,
     read_options: Reads,
+    /// Whether the caller is expected to read all pages. An iterator is, once it has gone beyond its first.
+    is_read_to_end: bool,
 }
 
 impl TransactionPages {
+    /// Declares that the caller is going to read all pages.
+    pub(super) fn read_to_end(self) -> Self {
+        Self { is_read_to_end: true, ..self }
+    }
+
     /// Reads the next page, or returns `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, TransactError>> {
         self.next_by(self.transaction.deadline()).await.transpose()
@@ -124,6 +134,10 @@ impl TransactionPages {
         if longest > KEY_BYTES_MAX {
             return Err(ReadError::from(CommandError::KeyTooLong(longest)).into());
         }
+        // Without a limit, the next attempt is going to read the rest of the range, even if this one fails before that.
+        if self.is_read_to_end && u32::try_from(self.rows_left).is_err() {
+            self.transaction.on_touched([range.clone().into()]);
+        }
         self.read_options.limit = self.rows_left.min(self.page_rows) as u32;
         let (covered, rows) =
             self.transaction.page(&range, &self.read_options, self.rows_left, deadline).await?;
@@ -139,6 +153,7 @@ impl TransactionPages {
             self.rows_left
         );
         self.rows_left -= rows.len();
+        self.is_read_to_end = true;
         self.page_rows = len_limit(PAGE_ROWS_MAX).min(4 * self.page_rows);
         Ok(Some(rows))
     }

@@ -8,7 +8,8 @@
 //! 3. The next request, which is sent once the one in flight has finished and the client has rested (`pacer.rs`). It
 //!    begins after the call, so it suits any age. All calls with an age of zero end up here, and share it.
 //!
-//! A task of its own sends the requests, so a caller that is cancelled or times out does not affect the others.
+//! A task of its own sends the requests, so a caller that is cancelled or times out does not affect the others. A call
+//! that has waited for half of its time ends the rest early.
 //!
 //! The cache keeps the latest snapshot alive only for as long as a call like the earlier ones could use it. Views hold
 //! the port and not the client, and the task that waits for that time holds neither. So dropping the client's last
@@ -53,24 +54,28 @@ pub struct SnapshotCache {
 
 #[derive(Default)]
 struct CacheState {
-    /// The snapshots that may still be in use, each with the time of its request. The latest comes last.
-    taken: Vec<(Nanos, Weak<Views>)>,
+    /// The snapshots that may still be in use.
+    taken: Vec<Weak<Views>>,
+    /// The latest snapshot, and the time of its request. No earlier one is shared, even if this one has been dropped.
+    latest: Option<(Nanos, Weak<Views>)>,
     /// Keeps the latest snapshot alive until `keep_until`.
     kept: Option<Arc<Views>>,
     keep_until: Nanos,
     /// A task is waiting for `keep_until`.
     is_expiry_running: bool,
     /// The request in flight, and when it was sent.
-    in_flight: Option<(Nanos, Response)>,
-    next: Option<NextRequest>,
+    in_flight: Option<(Nanos, Request)>,
+    next: Option<Request>,
     /// A task is sending the requests.
     is_serving: bool,
 }
 
-/// A request that has not been sent yet.
+/// A request for a snapshot, which several calls may share.
 #[derive(Default)]
-struct NextRequest {
+struct Request {
     response: Response,
+    /// Is fulfilled when a call cannot wait for the end of the rest.
+    urgency: Arc<Promise<()>>,
     /// The latest deadline and the highest age of the calls that wait for it.
     deadline: Nanos,
     max_age_ns: Nanos,
@@ -90,7 +95,7 @@ impl Caller {
             let is_young = |requested_at: Nanos| now.saturating_sub(requested_at) < max_age_ns;
             let (response, starts_serving) = {
                 let mut state = cache.state.lock();
-                if let Some((requested_at, latest)) = state.taken.last().filter(|(at, _)| is_young(*at))
+                if let Some((requested_at, latest)) = state.latest.as_ref().filter(|(at, _)| is_young(*at))
                     && let Some(views) = latest.upgrade().filter(|views| !views.is_gone())
                 {
                     let too_old_at = requested_at.saturating_add(max_age_ns);
@@ -101,8 +106,9 @@ impl Caller {
                 let mut joins_in_flight = state.in_flight.as_ref().is_some_and(|(at, _)| is_young(*at));
                 if_planted!(Bug::JoinsRequestInFlight if state.in_flight.is_some() && !joins_in_flight =>
                     joins_in_flight = true);
-                if joins_in_flight && let Some((_, response)) = &state.in_flight {
-                    (response.clone(), false)
+                if joins_in_flight && let Some((_, request)) = &mut state.in_flight {
+                    request.max_age_ns = request.max_age_ns.max(max_age_ns);
+                    (request.response.clone(), false)
                 } else {
                     let next = state.next.get_or_insert_default();
                     next.deadline = next.deadline.max(deadline);
@@ -112,6 +118,10 @@ impl Caller {
             };
             if starts_serving {
                 spawn(Arc::clone(cache).serve(self.clone()));
+            }
+            let halfway = now + deadline.saturating_sub(now) / 2;
+            if wait_until(&*self.port, halfway, response.wait()).await.is_err() {
+                cache.end_rest_before(&response);
             }
             match wait_until(&*self.port, deadline, response.wait()).await? {
                 // The request was sent for calls with an earlier deadline.
@@ -126,32 +136,35 @@ impl SnapshotCache {
     /// Sends one request after another, for as long as calls are waiting.
     async fn serve(self: Arc<Self>, caller: Caller) {
         let port = &*caller.port;
-        while let Some((deadline, in_use)) = self.peek_next() {
-            self.pacer.wait(port, WAIT_PER_SNAPSHOT_NS * in_use as u64, deadline).await;
+        while let Some((urgency, in_use)) = self.peek_next() {
+            let rest = self.pacer.wait(port, WAIT_PER_SNAPSHOT_NS * in_use as u64, Nanos::MAX);
+            wait_for_either(urgency.wait(), rest).await;
 
             // The time is taken under the lock, so it is later than the start of every call that has joined.
-            let (mut requested_at, request) = {
+            let (mut requested_at, deadline) = {
                 let mut state = self.state.lock();
                 let request = state.next.take().expect("only this task takes the next request");
                 let requested_at = port.now();
-                state.in_flight = Some((requested_at, request.response.clone()));
-                (requested_at, request)
+                let deadline = request.deadline;
+                state.in_flight = Some((requested_at, request));
+                (requested_at, deadline)
             };
-            let result = if requested_at >= request.deadline {
+            let result = if requested_at >= deadline {
                 Err(ReadError::TimedOut)
             } else if in_use >= IN_USE_MAX {
                 Err(ReadError::Busy(BusyReason::Views))
             } else {
-                caller.snapshot_readable(&[KeyRange::all()], request.deadline).await.map(|taken| taken.views)
+                caller.snapshot_readable(&[KeyRange::all()], deadline).await.map(|taken| taken.views)
             };
             let now = port.now();
             self.pacer.on_response(requested_at, now, result.as_deref().ok());
 
             if_planted!(Bug::SnapshotAgeFromResponse => requested_at = now);
             let mut state = self.state.lock();
-            state.in_flight = None;
+            let (_, request) = state.in_flight.take().expect("only this task ends a request");
             if let Ok(views) = &result {
-                state.taken.push((requested_at, Arc::downgrade(views)));
+                state.taken.push(Arc::downgrade(views));
+                state.latest = Some((requested_at, Arc::downgrade(views)));
             }
             drop(state);
             if let Ok(views) = &result {
@@ -161,20 +174,32 @@ impl SnapshotCache {
         }
     }
 
-    /// Returns the deadline of the next request, and the number of snapshots in use. If no call is waiting, marks the
+    /// Returns the `urgency` of the next request, and the number of snapshots in use. If no call is waiting, marks the
     /// cache as idle and returns `None`.
-    fn peek_next(&self) -> Option<(Nanos, usize)> {
+    fn peek_next(&self) -> Option<(Arc<Promise<()>>, usize)> {
         let mut state = self.state.lock();
-        state.taken.retain(|(_, views)| views.strong_count() > 0);
+        state.taken.retain(|views| views.strong_count() > 0);
         state.is_serving = state.next.is_some();
-        Some((state.next.as_ref()?.deadline, state.taken.len()))
+        Some((state.next.as_ref()?.urgency.clone(), state.taken.len()))
+    }
+
+    /// Sends the request with this response without a further rest, unless it has been sent already.
+    fn end_rest_before(&self, response: &Response) {
+        let state = self.state.lock();
+        if let Some(next) = state.next.as_ref().filter(|next| Arc::ptr_eq(&next.response, response)) {
+            let urgency = next.urgency.clone();
+            // The sending task may continue on this thread, and takes the lock.
+            drop(state);
+            urgency.fulfill(());
+        }
     }
 
     /// Keeps the latest snapshot for later calls, until it is too old for them.
     fn keep(self: &Arc<Self>, views: &Arc<Views>, too_old_at: Nanos, now: Nanos) {
         let mut state = self.state.lock();
         state.keep_until = state.keep_until.max(too_old_at.min(now + IDLE_NS_MAX));
-        let is_latest = state.taken.last().is_some_and(|(_, latest)| latest.as_ptr() == Arc::as_ptr(views));
+        let is_latest =
+            state.latest.as_ref().is_some_and(|(_, latest)| latest.as_ptr() == Arc::as_ptr(views));
         if !is_latest || state.keep_until <= now {
             return;
         }
@@ -208,6 +233,17 @@ async fn expire(cache: Weak<SnapshotCache>) {
         };
         has_timer_failed = timer.await != Reply::Done;
     }
+}
+
+/// Waits until one of two futures has finished.
+async fn wait_for_either(first: impl Future, second: impl Future) {
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+    poll_fn(|context| {
+        let is_ready = first.as_mut().poll(context).is_ready() || second.as_mut().poll(context).is_ready();
+        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await
 }
 
 /// Waits for a future, or fails at the deadline.

@@ -47,6 +47,8 @@ pub(super) struct ModelState {
     pub(super) commits: usize,
     /// How long the response to a request for a snapshot takes.
     pub(super) snapshot_latency_ns: Nanos,
+    /// If set, the node takes snapshots in rounds, as `SnapshotBatcher` does. These are the times when they begin.
+    pub(super) rounds: Option<Vec<Nanos>>,
     /// This many further snapshots are rejected as busy.
     pub(super) busy_snapshots: usize,
     /// The ranges that the client may read, if it has a role. It learns them only from a denial.
@@ -101,6 +103,16 @@ impl ModelState {
             }
             _ => LeaderReply::Done,
         }
+    }
+
+    /// Returns how long a request for a snapshot waits for its round. The node rests for three rounds after each.
+    fn wait_for_round(&mut self) -> Nanos {
+        let Some(rounds) = &mut self.rounds else { return 0 };
+        let last = rounds.last().copied().unwrap_or(0);
+        if last < self.now {
+            rounds.push(self.now.max(last + 4 * self.snapshot_latency_ns));
+        }
+        rounds[rounds.len() - 1] - self.now
     }
 
     fn take_snapshot(&mut self, ranges: Vec<KeyRange>, table: &RoutingTable) -> Reply {
@@ -280,7 +292,8 @@ impl Port for ModelCluster {
             }
             Op::Snapshot { spans, .. } => {
                 let reply = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
-                return state.reply_after(state.snapshot_latency_ns, reply);
+                let latency_ns = state.wait_for_round() + state.snapshot_latency_ns;
+                return state.reply_after(latency_ns, reply);
             }
             Op::Holder(_, request) => {
                 if let HolderRequest::Release(id) = request {

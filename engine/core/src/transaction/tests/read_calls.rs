@@ -112,6 +112,47 @@ fn snapshot_covers_the_whole_range_of_a_scan_only_if_that_has_no_limit() {
 }
 
 #[test]
+fn snapshot_covers_the_whole_range_of_a_stream_only_after_its_first_page() {
+    for (rows, expected) in [(1, [2]), (2, [9])] {
+        let cluster = ModelCluster::new(16);
+        cluster.put([0x81], "");
+        cluster.put([0x91], "");
+        let result = read(&cluster, move |tx, cluster, _| async move {
+            let mut stream = tx.scan_range([0x80, 1]..).stream();
+            for _ in 0..rows {
+                stream.next().await.unwrap()?;
+            }
+            read_around_write(&tx, &cluster).await
+        });
+        assert_eq!((result, shard_counts(&cluster)), (Ok(()), expected.into()));
+    }
+}
+
+#[test]
+fn snapshot_covers_the_whole_range_of_a_count_at_once() {
+    let cluster = ModelCluster::new(16);
+    let count = read(&cluster, |tx, cluster, _| async move {
+        read_around_write(&tx, &cluster).await?;
+        tx.count([0x80, 1]..).await
+    });
+    assert_eq!((count, shard_counts(&cluster)), (Ok(0), vec![1, 9]));
+}
+
+#[test]
+fn first_snapshot_covers_unchecked_reads() {
+    let cluster = ModelCluster::new(16);
+    cluster.put([0x81], "");
+    let result = read(&cluster, |tx, cluster, _| async move {
+        let unchecked = tx.unchecked();
+        unchecked.get([0x11]).await?;
+        unchecked.get_many([[0x21], [0x31]]).await?;
+        unchecked.scan(ScanOptions { limit: 1, ..ScanOptions::range(vec![0x80, 1], "") }).await?;
+        read_around_write(&tx, &cluster).await
+    });
+    assert_eq!((result, shard_counts(&cluster)), (Ok(()), vec![5]));
+}
+
+#[test]
 fn read_of_more_shards_than_a_snapshot_has_ranges_closes_gaps() {
     let cluster = ModelCluster::new(1_024);
     let values = read(&cluster, |tx, cluster, _| async move {
@@ -192,4 +233,35 @@ fn consecutive_reads_with_conflicts_leave_the_writers_nine_tenths_of_the_time() 
     });
     assert_eq!(cluster.state.lock().snapshot_latency_ns, MS);
     assert!((95..=101).contains(&cluster.snapshots_taken()), "{}", cluster.snapshots_taken());
+}
+
+#[test]
+fn concurrent_reads_with_conflicts_leave_the_writers_nine_tenths_of_the_time() {
+    for callers in [8, 2] {
+        let cluster = ModelCluster::new(1);
+        cluster.state.lock().rounds = Some(Vec::new());
+        let cache = Arc::new(SnapshotCache::default());
+        let until = cluster.now() + SECOND;
+        let start_caller = |_| {
+            let shared = cluster.clone();
+            let cache = cache.clone();
+            cluster.start(async move {
+                let mut reads = 0;
+                while shared.now() < until {
+                    let cluster = &shared;
+                    let body = |tx| async move { read_around_write(&tx, cluster).await };
+                    shared.caller().read(&cache, body).await.unwrap();
+                    reads += 1;
+                }
+                reads
+            })
+        };
+        for finish in Vec::from_iter((0..callers).map(start_caller)) {
+            let reads = finish();
+            assert!(reads >= 15, "one of {callers} callers has finished only {reads} reads");
+        }
+        // Each round pauses the writers for a millisecond.
+        let rounds = cluster.state.lock().rounds.take().unwrap().len();
+        assert!(rounds <= 101, "{callers} callers have caused {rounds} pauses");
+    }
 }

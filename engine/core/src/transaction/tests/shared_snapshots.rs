@@ -68,7 +68,49 @@ fn calls_with_age_zero_share_only_a_request_that_begins_after_them() {
     let [first, older, second, third] = calls.map(|call| call().unwrap());
     assert!(Arc::ptr_eq(&first, &older) && !Arc::ptr_eq(&first, &second) && Arc::ptr_eq(&second, &third));
     drop((first, older, second, third));
-    assert_eq!((client.cluster.snapshots_taken(), client.held()), (2, 0));
+    assert_eq!((client.cluster.snapshots_taken(), client.held()), (2, 1));
+}
+
+#[test]
+fn call_with_an_age_keeps_the_snapshot_of_the_request_that_it_joins() {
+    let client = Client::new(10 * MS);
+    for call in [0, SECOND].map(|max_age_ns| client.start(max_age_ns, SECOND)) {
+        call().unwrap();
+    }
+    client.take(SECOND);
+    assert_eq!(client.cluster.snapshots_taken(), 1);
+}
+
+#[test]
+fn call_never_gets_an_older_snapshot_than_an_earlier_call() {
+    let client = Client::new(MS);
+    let held_by_long_query = client.take(0);
+    client.take(0);
+    // A request prunes the list of the snapshots in use, even if it fails.
+    client.cluster.state.lock().busy_snapshots = usize::MAX;
+    assert!(client.start(0, SECOND)().is_err());
+    client.cluster.state.lock().busy_snapshots = 0;
+    assert!(!Arc::ptr_eq(&held_by_long_query, &client.take(60 * SECOND)));
+}
+
+#[test]
+fn call_with_a_short_timeout_ends_the_rest_that_it_joins() {
+    let client = Client::new(30 * MS);
+    client.take(0);
+    let began = client.cluster.now();
+    let patient = client.start(0, 10 * SECOND);
+    let hasty = client.start(0, 200 * MS)().unwrap();
+    assert_eq!((client.cluster.now() - began + MS / 2) / MS, 100 + 30);
+    assert!(Arc::ptr_eq(&hasty, &patient().unwrap()));
+}
+
+#[test]
+fn each_snapshot_in_use_delays_the_next_request() {
+    let client = Client::new(MS);
+    let _kept = Vec::from_iter((0..100).map(|_| client.take(0)));
+    let began = client.cluster.now();
+    client.take(0);
+    assert_eq!((client.cluster.now() - began + MS / 2) / MS, 10 + 1);
 }
 
 #[test]
