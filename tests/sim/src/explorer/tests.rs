@@ -23,7 +23,10 @@ fn scenarios_pass_and_exercise_every_feature() {
     for name in features.into_iter().chain(gets).chain(["stalls", "losses", "leader changes", "crashes"]) {
         assert!(totals.get(name).is_some_and(|count| *count >= 100), "too few {name}: {totals:?}");
     }
-    for name in ["widenings", "shared snapshots", "commits on snapshots", "conflicts on snapshots"] {
+    let reads = ["successful reads on snapshots", "widenings"];
+    for name in
+        reads.into_iter().chain(["shared snapshots", "commits on snapshots", "conflicts on snapshots"])
+    {
         assert!(totals[name] >= 30, "too few {name}: {totals:?}");
     }
 }

@@ -78,7 +78,9 @@ pub struct RareEvents {
 pub struct SnapshotCallCounts {
     /// Attempts of `read` that ran on a snapshot.
     pub attempts_on_snapshots: u64,
-    /// Those of them that followed a read outside the previous snapshot.
+    /// Calls of `read` that returned from such an attempt, all of whose reads had succeeded.
+    pub successes_on_snapshots: u64,
+    /// Attempts that followed a read outside the previous snapshot.
     pub widenings: u64,
     /// Widenings that had to cover all keys.
     pub widenings_to_all_keys: u64,
@@ -92,9 +94,10 @@ pub struct SnapshotCallCounts {
 
 impl SnapshotCallCounts {
     /// Returns each count with a description.
-    pub fn named(&self) -> [(&'static str, u64); 6] {
+    pub fn named(&self) -> [(&'static str, u64); 7] {
         [
             ("reads on snapshots", self.attempts_on_snapshots),
+            ("successful reads on snapshots", self.successes_on_snapshots),
             ("widenings", self.widenings),
             ("widenings to all keys", self.widenings_to_all_keys),
             ("shared snapshots", self.shared_snapshots),
@@ -107,6 +110,7 @@ impl SnapshotCallCounts {
 impl std::ops::AddAssign for SnapshotCallCounts {
     fn add_assign(&mut self, other: Self) {
         self.attempts_on_snapshots += other.attempts_on_snapshots;
+        self.successes_on_snapshots += other.successes_on_snapshots;
         self.widenings += other.widenings;
         self.widenings_to_all_keys += other.widenings_to_all_keys;
         self.shared_snapshots += other.shared_snapshots;

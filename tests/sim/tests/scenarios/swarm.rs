@@ -78,7 +78,8 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
         found += report.found;
         let has_transactions = found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0;
         let calls = found.snapshot_calls;
-        let has_snapshot_calls = calls.widenings > 0 && calls.shared_snapshots > 0 && calls.conflicts > 0;
+        let counts = [calls.successes_on_snapshots, calls.widenings, calls.shared_snapshots, calls.conflicts];
+        let has_snapshot_calls = !counts.contains(&0);
         if has_transactions && has_snapshot_calls && found.events > 50 && found.expired_rows > 0 {
             return;
         }

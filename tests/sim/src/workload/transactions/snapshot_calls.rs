@@ -53,10 +53,12 @@ pub(crate) async fn read(port: Arc<dyn ClientPort>) {
     let since = port.moment();
     let ignores_errors = port.below(2) == 0;
     let mut widenings = 0;
+    let mut is_on_snapshot = false;
     let body = |transaction: Transaction| {
         let reason = transaction.previous_conflict().map(|conflict| conflict.reason);
         let checkers = &mut *port.checkers();
-        checkers.snapshot_calls.attempts_on_snapshots += u64::from(reason.is_some());
+        is_on_snapshot = reason.is_some();
+        checkers.snapshot_calls.attempts_on_snapshots += u64::from(is_on_snapshot);
         if reason == Some(ConflictReason::OutsideSnapshot) {
             widenings += 1;
             checkers.snapshot_calls.widenings += 1;
@@ -73,10 +75,16 @@ pub(crate) async fn read(port: Arc<dyn ClientPort>) {
         )
     };
     let timeout_ns = [300 * MS, 3 * SEC, 3 * SEC][port.below(3) as usize];
-    match (Caller { timeout_ns, ..reader.caller() }).read(&cache_of(&port), body).await {
-        Ok(true) => port.checkers().fail("widening", "`read` returns the result of a failed attempt".into()),
+    let result = Caller { timeout_ns, ..reader.caller() }.read(&cache_of(&port), body).await;
+    match result {
+        Ok(ignored) if ignored.contains(&TransactError::Conflict) => {
+            port.checkers().fail("widening", "`read` returns the result of a failed attempt".into())
+        }
+        Ok(ignored) if ignored.is_empty() && is_on_snapshot => {
+            port.checkers().snapshot_calls.successes_on_snapshots += 1
+        }
         Err(TransactError::Conflict) => port.checkers().fail("no conflict", "`read` has conflicted".into()),
-        Ok(false) | Err(_) => {}
+        Ok(_) | Err(_) => {}
     }
     let tickets = reader.state().tickets();
     if !tickets.is_empty() {
@@ -84,13 +92,13 @@ pub(crate) async fn read(port: Arc<dyn ClientPort>) {
     }
 }
 
-/// Runs one attempt of `read`. Returns whether it has ignored a conflict.
+/// Runs one attempt of `read`. Returns the errors that it has ignored.
 async fn read_attempt(
     port: Arc<dyn ClientPort>,
     attempt: Attempt,
     is_first: bool,
     ignores_errors: bool,
-) -> Result<bool, TransactError> {
+) -> Result<Vec<TransactError>, TransactError> {
     let mut results = Vec::new();
     if port.below(4) < if is_first { 3 } else { 1 } {
         let keys = any_keys(&port);
@@ -103,9 +111,9 @@ async fn read_attempt(
         }
     }
     if ignores_errors {
-        return Ok(results.contains(&Err(TransactError::Conflict)));
+        return Ok(results.into_iter().filter_map(Result::err).collect());
     }
-    results.into_iter().try_for_each(|result| result).map(|()| false)
+    results.into_iter().try_for_each(|result| result).map(|()| Vec::new())
 }
 
 /// Draws an age of zero, or of any order of magnitude up to two seconds.
