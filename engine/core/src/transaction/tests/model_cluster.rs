@@ -109,8 +109,11 @@ impl ModelState {
     fn wait_for_round(&mut self) -> Nanos {
         let Some(rounds) = &mut self.rounds else { return 0 };
         let last = rounds.last().copied().unwrap_or(0);
-        if last < self.now {
+        // A request that arrives at the same time as the one that began a round is too late for it.
+        if last < self.now + MS / 100 {
             rounds.push(self.now.max(last + 4 * self.snapshot_latency_ns));
+            // Other clients write between the rounds.
+            self.version += 1;
         }
         rounds[rounds.len() - 1] - self.now
     }
@@ -291,8 +294,8 @@ impl Port for ModelCluster {
                 return state.reply_after(left_ns, Reply::Refused(Refusal::DeadlinePassed));
             }
             Op::Snapshot { spans, .. } => {
-                let reply = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
                 let latency_ns = state.wait_for_round() + state.snapshot_latency_ns;
+                let reply = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
                 return state.reply_after(latency_ns, reply);
             }
             Op::Holder(_, request) => {
