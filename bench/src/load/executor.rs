@@ -318,9 +318,22 @@ mod tests {
             let order = &order;
             async move {
                 let at = start + Duration::from_millis(20 - 2 * (index / 2));
-                timers.sleep_until(at).await;
+                // Set the timer directly, because a sleep sets none if a busy machine has already reached `at`.
+                let mut is_set = false;
+                poll_fn(|context| {
+                    if std::mem::replace(&mut is_set, true) {
+                        return Poll::Ready(());
+                    }
+                    timers.add(at, context.waker().clone());
+                    Poll::Pending
+                })
+                .await;
                 assert!(Instant::now() >= at);
                 order.borrow_mut().push(index);
+
+                let later = Instant::now() + Duration::from_millis(2);
+                timers.sleep_until(later).await;
+                assert!(Instant::now() >= later);
             }
         };
         run((0..10).map(task), &timers);
