@@ -126,7 +126,7 @@ fn initial_policy(config: &Config, listens: bool, founding: &Founding, machine: 
             policy.balance_after_split = true;
         }
     }
-    // Only the built-in store can resume an interrupted snapshot transfer, which large shards need.
+    // Large shards need resumable snapshot transfers, which custom state machines do not have.
     if is_built_in(machine) && policy.split_bytes > 0 {
         policy.set_split_bytes(None);
     }

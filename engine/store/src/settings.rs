@@ -10,7 +10,7 @@ pub struct LsmSettings {
     /// The size of the block cache in bytes. The default is 64 MiB.
     pub cache_bytes: u64,
     /// The maximum number of SSTable files that are kept open. The default is 256, which a node raises to a quarter of
-    /// the files that its process may open, up to 65,536.
+    /// what its clients and cores leave of the process's open file limit, up to 65,536.
     pub open_files_max: usize,
     /// The rate limit for flushes and compactions together, in bytes per second. Flushes exceed it while memory is
     /// short, and so do compactions that have fallen behind. The default is 128 MiB.

@@ -17,7 +17,7 @@ pub struct WalSettings {
     /// How many zero-filled segments are prepared in advance.
     pub spares: u32,
     /// The target size of a node's segments in use, which a restart has to read. The default is 512 MiB, which a node
-    /// raises to a quarter more than its write buffer.
+    /// raises to a quarter more than its write buffer, but not beyond 1/32 of its disk.
     ///
     /// Beyond it, shards that pin old segments are flushed, or their entries are copied to a newer segment. Each
     /// core gets an equal share, and borrows what the others are not using. From 1.5 times its share, a core
