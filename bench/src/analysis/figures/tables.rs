@@ -119,13 +119,17 @@ pub const HEADLINE: Table = Table {
             "gets",
             FIRST,
         ),
+        row("the same gets, entering at **any of the three nodes**", "gets-route-any", FIRST),
         row(
             "**gets from SSTables**: 432 MB in the page cache; 256 callers in the nodes' process",
             "tables",
             FIRST,
         ),
         row("**remote gets** of 14 MB; 1,024 callers of one client, over loopback TCP", "remote", SECOND),
+        row("the same gets from **16 clients**", "16-clients", SECOND),
         row("**transactions** that read and write two rows in two shards; 1,024 callers", "bank", ""),
+        row("**remote transactions**: the same from one client", "bank-remote", ""),
+        row("**remote read-only transactions** of ten gets", "tx-gets-remote", FIRST),
         row("**10,000 shards**: puts as above, all shards in use", "shards", FIRST),
     ],
 };
