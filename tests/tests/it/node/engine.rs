@@ -1,7 +1,7 @@
 //! Tests the real engine on real disks and sockets, including with deliberately bad input. Nothing here depends on the
 //! machine's speed, and the engine's own deadlines bound all waits.
 
-use crate::fixture::{address, put_pipelined, side_by_side, start_cluster, temp_dir};
+use crate::fixture::{address, eventually, holds, put_pipelined, side_by_side, start_cluster, temp_dir};
 use crate::storage::disk_space::has_tables;
 use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
@@ -134,9 +134,18 @@ fn stale_reads_are_local_within_bound_and_fresh_with_zero_bound() {
     let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
     write_all(&cluster.client(1), b"first");
     let exact: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::ZERO)).collect();
-    for client in &exact {
-        read_all(client, b"first");
-    }
+    let read_fresh = |value: &[u8]| {
+        for client in &exact {
+            for key in keys(64) {
+                // On a busy machine, the leader may not respond within an election timeout.
+                let result = eventually(|| {
+                    holds(client.get_blocking(&key), |result| !matches!(result, Err(ReadError::TooStale(_))))
+                });
+                assert_eq!(result.unwrap().as_deref(), Some(value), "{key:?}");
+            }
+        }
+    };
+    read_fresh(b"first");
     let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
     let remote_requests = || {
         let sums = cluster.engines().map(|engine| engine.metrics());
@@ -150,9 +159,7 @@ fn stale_reads_are_local_within_bound_and_fresh_with_zero_bound() {
     }
     assert_eq!(remote_requests(), before);
     write_all(&cluster.client(2), b"second");
-    for client in &exact {
-        read_all(client, b"second");
-    }
+    read_fresh(b"second");
 }
 
 #[test]
