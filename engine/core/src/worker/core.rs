@@ -524,6 +524,7 @@ impl Core {
 
         self.budget_share.renew(&mut self.backpressure, cx);
         self.bootstrap.tick_bootstrap(cx);
+        self.settling.tick(now, &mut cx.effects.disk);
         self.router.unpark_all(cx);
 
         let is_participating =

@@ -18,7 +18,7 @@ fn light_plan(seed: u64) -> RunPlan {
 }
 
 /// Restarts a node with a different core count. Its disk is filled just when it would remove the old streams, so they
-/// remain.
+/// remain until it tries again, ten seconds later.
 fn restart_keeping_old_streams(cluster: &mut Cluster, node: usize, cores: u16) -> Result<(), Violation> {
     let old = streams(cluster, node);
     cluster.world.set_cores(node, cores);
@@ -60,7 +60,9 @@ fn follower(cluster: &Cluster) -> (usize, u64) {
     (id as usize - 1, id)
 }
 
+/// Restarts a node that has one core, and still has its old streams.
 fn restart(cluster: &mut Cluster, node: usize) -> Result<(), Violation> {
+    assert!(streams(cluster, node).len() > 1, "the old streams were removed");
     cluster.crash_node(node, Crash::Power, 10 * MS);
     cluster.run_for(3 * SEC)
 }
@@ -81,6 +83,17 @@ fn reseat(cluster: &mut Cluster, node: usize, id: u64, seat: Seat) -> Result<Opt
     set_seat(cluster, id, seat)?;
     cluster.run_for(SEC)?;
     Ok(replica_id_on(cluster, node))
+}
+
+/// Until the boot record drops the old streams, a start would not notice that a new one is lost.
+#[test]
+fn old_streams_are_removed_without_a_restart_once_the_disk_has_space() {
+    on_a_follower(|cluster, node, _| {
+        restart_keeping_old_streams(cluster, node, 1)?;
+        let is_removed = cluster.run_until(15 * SEC, |cluster| streams(cluster, node).len() == 1)?;
+        assert!(is_removed, "{:?}", streams(cluster, node));
+        Ok(())
+    });
 }
 
 /// An old stream that cannot be removed yet still contains the replicas that were destroyed after it was written.

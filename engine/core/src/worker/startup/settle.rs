@@ -6,11 +6,15 @@
 //!
 //! A crash at any point therefore leaves either the old streams or new ones with the same contents. If files of
 //! dropped streams remain, the next start removes them.
+//!
+//! Until step 2, a start cannot tell a lost new stream from one that was never created. So that step is retried if the
+//! disk is full, rather than left to the next start.
 
 use super::boot::Boot;
 use crate::boot_record::{BootRecord, stream_name};
 use crate::seam::Failure;
-use floe_raft::if_planted;
+use floe_os::throttled;
+use floe_raft::{Nanos, if_planted};
 use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,12 +23,24 @@ use std::sync::Arc;
 const REMOVAL_NUMBERS_FROM: u64 = 1 << 32;
 /// The directory that holds the streams' directories.
 const WAL_DIR: &str = "wal";
+/// The time between two attempts to rewrite the boot record on a full disk.
+const RETRY_AFTER_NS: Nanos = 10_000_000_000;
+
+/// The rewrite of the boot record.
+enum Rewrite {
+    /// It has not begun, or is complete.
+    Idle,
+    Running(Box<Boot>),
+    /// The disk was full. The next tick schedules another attempt.
+    Failed,
+    RetryAt(Nanos),
+}
 
 /// The state of a node's settling. It runs on core 0, and the other cores report to it.
 pub struct Settling {
     record: Arc<BootRecord>,
     waiting_for: usize,
-    boot: Option<Boot>,
+    rewrite: Rewrite,
     last_op_number: u64,
     /// Directories that are being listed.
     listings: BTreeMap<u64, String>,
@@ -38,7 +54,7 @@ impl Settling {
         Self {
             record,
             waiting_for,
-            boot: None,
+            rewrite: Rewrite::Idle,
             last_op_number: REMOVAL_NUMBERS_FROM,
             listings: BTreeMap::new(),
         }
@@ -55,26 +71,37 @@ impl Settling {
         if self.record.settled && self.record.has_frames && self.record.old_sets().is_empty() {
             self.list(WAL_DIR.to_owned(), calls);
         } else {
-            self.boot = Some(Boot::settle(&self.record, calls));
+            self.begin_rewrite(calls);
+        }
+    }
+
+    fn begin_rewrite(&mut self, calls: &mut DiskCalls) {
+        self.rewrite = Rewrite::Running(Box::new(Boot::settle(&self.record, calls)));
+    }
+
+    /// Retries a rewrite that found the disk full. Called during housekeeping.
+    pub(crate) fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
+        match self.rewrite {
+            Rewrite::Failed => self.rewrite = Rewrite::RetryAt(now + RETRY_AFTER_NS),
+            Rewrite::RetryAt(at) if at <= now => self.begin_rewrite(calls),
+            Rewrite::Idle | Rewrite::Running(_) | Rewrite::RetryAt(_) => {}
         }
     }
 
     /// Handles the result of a disk operation.
     ///
     /// # Errors
-    /// The boot record cannot be rewritten. A full disk is not an error, because the record then stays unchanged
-    /// and the next start settles. Files that cannot be removed are not an error either.
+    /// The boot record cannot be rewritten. A full disk is not an error, because the rewrite is then retried. Files
+    /// that cannot be removed are not an error either.
     pub fn on_disk(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
-        if let Some(error) = result.as_ref().err().filter(|error| error.kind == DiskErrorKind::Full) {
-            tracing::warn!(%error, "the disk is full; keeping the old WAL streams until the next start");
-            self.boot = None;
-            return Ok(());
-        }
         if number < REMOVAL_NUMBERS_FROM
-            && let Some(boot) = &mut self.boot
+            && let Rewrite::Running(boot) = &mut self.rewrite
         {
-            if boot.on_disk(result, calls)?.is_some() {
-                self.boot = None;
+            if let Some(error) = result.as_ref().err().filter(|error| error.kind == DiskErrorKind::Full) {
+                throttled!(WARN, "the disk is full; keeping any old WAL streams until there is space", %error);
+                self.rewrite = Rewrite::Failed;
+            } else if boot.on_disk(result, calls)?.is_some() {
+                self.rewrite = Rewrite::Idle;
                 self.list(WAL_DIR.to_owned(), calls);
             }
         } else if let (Some(dir), Ok(DiskDone::Listed(entries))) = (self.listings.remove(&number), result) {
@@ -93,7 +120,7 @@ impl Settling {
     fn list(&mut self, dir: String, calls: &mut DiskCalls) {
         // A listing leads to removals, which are safe only once the boot record no longer names the old streams.
         debug_assert!(
-            self.waiting_for == 0 && self.boot.is_none(),
+            self.waiting_for == 0 && matches!(self.rewrite, Rewrite::Idle),
             "listing {dir} before the node has settled, with {} cores to go",
             self.waiting_for
         );
@@ -182,6 +209,21 @@ mod tests {
         calls.clear();
         assert_eq!(settling.on_disk(0, failed(DiskErrorKind::Full), &mut calls), Ok(()));
         assert!(calls.is_empty(), "nothing is removed while the record still names the old streams");
+    }
+
+    #[test]
+    fn boot_record_is_saved_again_some_time_after_the_disk_was_full() {
+        let mut calls = DiskCalls::default();
+        let mut settling = settling(&mut calls);
+        for failed_at in [0, RETRY_AFTER_NS] {
+            let (op, _) = calls.pop().expect("the record is being saved");
+            assert_eq!(settling.on_disk(op.number, failed(DiskErrorKind::Full), &mut calls), Ok(()));
+            settling.tick(failed_at, &mut calls);
+            settling.tick(failed_at + RETRY_AFTER_NS - 1, &mut calls);
+            assert!(calls.is_empty(), "{calls:?}");
+            settling.tick(failed_at + RETRY_AFTER_NS, &mut calls);
+            assert!(matches!(&calls[..], [(_, DiskCall::Save { .. })]), "{calls:?}");
+        }
     }
 
     #[test]
