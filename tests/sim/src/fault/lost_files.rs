@@ -5,7 +5,8 @@
 //! had never had the data, which the checker of crash recovery would notice.
 //!
 //! A single segment of the WAL is never lost. Without its newest segment a WAL looks like one that ended earlier, and
-//! Floe does not promise to detect that.
+//! Floe does not promise to detect that. The same holds for the new streams after a change of the core count, until the
+//! node has settled in them.
 
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
@@ -35,7 +36,9 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
         Vec::from_iter(disk.store_files.paths())
     } else {
         let paths = with_directories(disk.listing().iter().map(|(path, _)| path));
-        Vec::from_iter(paths.into_iter().filter(|path| Path::new(path).extension().is_none()))
+        let unsettled = disk.unsettled_stream_dirs();
+        let is_eligible = |path: &String| Path::new(path).extension().is_none() && !unsettled.contains(path);
+        Vec::from_iter(paths.into_iter().filter(is_eligible))
     };
     let Some(path) = paths.get(world.random.index(paths.len().max(1))) else { return };
     disk.has_lost_files = true;

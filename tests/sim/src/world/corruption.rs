@@ -168,8 +168,19 @@ impl Disk {
 
     /// Whether the boot record says that the node has created its WAL.
     pub(crate) fn has_settled(&self) -> bool {
-        let record = self.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
-        record.is_some_and(|record| record.settled && record.has_frames && !record.stage.is_undecided())
+        self.boot_record()
+            .is_some_and(|record| record.settled && record.has_frames && !record.stage.is_undecided())
+    }
+
+    /// Returns the directories of the WAL streams in which the node has not settled yet.
+    pub(crate) fn unsettled_stream_dirs(&self) -> Vec<String> {
+        let Some(record) = self.boot_record() else { return Vec::new() };
+        let unsettled = record.stream_dirs().skip(record.settled_streams().count());
+        unsettled.map(|(dir, _)| dir.to_string()).collect()
+    }
+
+    fn boot_record(&self) -> Option<BootRecord> {
+        BootRecord::decode(&self.content("node.floe")?).ok()
     }
 
     /// Returns the corrupted files that still exist.

@@ -201,6 +201,30 @@ fn lock_of_a_read_that_timed_out_expires() {
     passes_with_merges(1_799_101_282_000);
 }
 
+/// An older node stays down after its upgrade, so the run does not wait until the other nodes have caught up.
+#[test]
+fn no_trial_runs_in_a_cluster_that_is_not_known_to_be_quiet() {
+    passes_as_shipped(1_799_128_895_543);
+}
+
+/// All three nodes are down for a moment, while the operator is giving a wiped node its replicas back.
+#[test]
+fn readmission_continues_after_all_nodes_were_down() {
+    passes_as_shipped(1_799_128_895_700);
+}
+
+/// After a change of its core count, a node finds the disk full when it rewrites its boot record. Then it loses files.
+#[test]
+fn node_that_has_not_settled_keeps_its_votes_when_it_loses_files() {
+    passes_as_shipped(1_799_128_897_205);
+}
+
+fn passes_as_shipped(seed: u64) {
+    let mut plan = RunPlan::draw(seed);
+    plan.configure(None, None);
+    passes(plan);
+}
+
 /// The seeds of these scenarios were found without the calls on snapshots, which would change their runs.
 fn plan_with_transactions(seed: u64) -> RunPlan {
     let mut plan = RunPlan::draw(seed);
