@@ -13,6 +13,7 @@
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
 use crate::cluster::Cluster;
+use crate::fault::corrupt_replicas::restore_lost_majorities;
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::RunPlan;
 use crate::record::coverage::Coverage;
@@ -191,7 +192,7 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes the shards without a leader or without a successful write.
     pub fn require_new_writes(&mut self) -> Result<Nanos, Violation> {
-        let begun_at = self.now();
+        let mut begun_at = self.now();
         self.workload.clear_outcomes();
         let keys = self
             .world
@@ -200,7 +201,13 @@ impl Cluster {
             .filter_map(|shard| Some((shard.shard, self.workload.clients.keys_of_shard(shard).last()?)));
         let keys: BTreeMap<ShardId, u32> = keys.collect();
         let within = LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
-        self.require_leaders(within)?;
+        if let Err(violation) = self.require_leaders(within) {
+            if !restore_lost_majorities(&mut self.world, &mut self.checkers) {
+                return Err(violation);
+            }
+            begun_at = self.now();
+            self.require_leaders(within)?;
+        }
         let mut left = within - (self.now() - begun_at).min(within);
         // An earlier leader may have accepted megabytes that it could not replicate. No write can commit before them.
         let backlogs = Vec::from_iter(keys.keys().filter_map(|&shard| self.world.backlog(shard)));

@@ -53,18 +53,28 @@ pub(crate) fn maybe_retire_unrepairable_node(world: &mut World, node: usize) {
 /// Such replicas never campaign, so the shard stays down if the healthy ones have shorter logs. Like the loss of a
 /// majority of nodes, that is outside of Floe's promises. The manual's remedy is to put one replica's files back
 /// and restart its node. The simulator only marks replicas as corrupt, so the restart alone does that.
-pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaCheckers) {
+///
+/// The voters of an uncommitted membership change count too, because the replicas that have its entry already follow
+/// it. Returns whether a node was restarted.
+pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaCheckers) -> bool {
+    let mut has_restarted = false;
     for shard in Vec::from_iter(world.shard_ids()) {
         let replicas =
-            world.multi_rafts().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
-        let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_corrupt(shard)));
-        if let [(id, _, raft), _, ..] = lost[..]
-            && 2 * lost.len() >= raft.membership().voters.len()
+            || world.multi_rafts().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
+        let lost = Vec::from_iter(replicas().filter(|(_, multi, _)| multi.is_corrupt(shard)));
+        let node_to_restart = replicas().find_map(|(_, _, raft)| {
+            let voters = &raft.membership().voters;
+            let lost_voters = Vec::from_iter(lost.iter().filter(|(_, _, raft)| voters.contains(&raft.id())));
+            lost_voters.first().filter(|_| 2 * lost_voters.len() >= voters.len()).map(|(node, ..)| *node)
+        });
+        if let Some(node) = node_to_restart
             && world.leader(shard).is_none()
         {
-            world.crash_node(checkers, index(id), Crash::Process, 10 * MS);
+            world.crash_node(checkers, index(node), Crash::Process, 10 * MS);
+            has_restarted = true;
         }
     }
+    has_restarted
 }
 
 fn may_have_lost_data(world: &World) -> bool {

@@ -58,11 +58,13 @@ use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, StartReport};
 use floe_core::transaction::{Coordinator, Service};
+use floe_core::views::held_views::HELD_NS_MAX;
 use floe_shard::transaction::RecoveryKind;
 use floe_shard::{Descriptor, LeaderRequest, UnknownReason};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The client ids under which the requests of transactions wait at cores.
 pub(crate) const TRANSACTION_CLIENTS: Range<ClientId> = 1 << 24..1 << 31;
@@ -424,6 +426,8 @@ impl Cluster {
         self.spawn_operation(|port| calls::contend_for_two_keys(port), |_| {});
         self.require_no_locks()?;
         if self.world.plan.is_combined && !self.world.disaster_phase.has_begun {
+            // A snapshot whose release was lost would share the budget, which then ends the larger of the two.
+            self.run_until(2 * HELD_NS_MAX, |cluster| !holds_snapshots(&cluster.world))?;
             self.spawn_operation(|port| workload::renewed_snapshot(port), |_| {});
             self.require_no_locks()?;
         }
@@ -482,4 +486,10 @@ impl Cluster {
 /// Whether consumers watch ranges and rows expire. Only combined runs continue these during the disaster phase.
 fn runs_watches(world: &World) -> bool {
     world.plan.has_watches() && (world.plan.is_combined || !world.disaster_phase.has_begun)
+}
+
+/// Whether any node holds views for a snapshot across shards.
+fn holds_snapshots(world: &World) -> bool {
+    let mut processes = world.nodes.iter().flat_map(|node| &node.process);
+    processes.any(|process| process.cores[0].metrics.snapshots_held.load(Relaxed) > 0)
 }

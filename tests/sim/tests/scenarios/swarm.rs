@@ -219,6 +219,25 @@ fn node_that_has_not_settled_keeps_its_votes_when_it_loses_files() {
     passes_as_shipped(1_799_128_897_205);
 }
 
+/// The corrupt replica has the longest log. The next longest has an uncommitted change that leaves only two voters.
+#[test]
+fn shard_that_loses_one_of_its_two_future_voters_returns_once_that_is_restored() {
+    let mut plan = RunPlan { corrupts_replicas: true, ..RunPlan::draw(1_799_128_893_967) };
+    plan.configure(None, None);
+    passes(plan);
+}
+
+/// A node still holds a snapshot whose release was lost, and has no budget for a second one.
+#[test]
+fn renewed_snapshot_does_not_compete_with_an_abandoned_one() {
+    let mut plan = RunPlan::draw(1_799_128_893_263);
+    plan.add_transactions();
+    plan.add_merges();
+    plan.combine_all_features();
+    plan.configure(None, None);
+    passes(plan);
+}
+
 fn passes_as_shipped(seed: u64) {
     let mut plan = RunPlan::draw(seed);
     plan.configure(None, None);
