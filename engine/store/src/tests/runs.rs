@@ -310,6 +310,24 @@ fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
 }
 
 #[test]
+fn compaction_that_was_due_at_shutdown_is_requested_when_tree_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = data_path(&dir.path().join("tree"));
+    let shared = resources(64 << 20);
+    let width = shared.limiter.compact_after_tables();
+    let mut tree = Tree::create(&path, &shared).unwrap();
+    while tree.tables().backlog_bytes(width) == 0 {
+        assert!(!tree.may_need_compaction());
+        fill(&tree, 0..9, || vec![7; 1 << 16]);
+        drop(tree);
+        tree = Tree::open(&path, &shared).unwrap();
+    }
+    assert!(tree.may_need_compaction());
+    while tree.compact().unwrap() == CompactionStep::Done {}
+    assert!(!tree.may_need_compaction());
+}
+
+#[test]
 fn idle_compaction_skips_tree_unchanged_since_opening() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);

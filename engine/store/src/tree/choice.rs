@@ -160,7 +160,10 @@ impl Tree {
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
-        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut_extent(false).is_some()
+        tables.picker(self.limiter.compact_after_tables()).due().is_some()
+            || self.debt().0 > 0
+            || tables.may_have_much_deleted()
+            || tables.most_cut_extent(false).is_some()
     }
 
     /// Whether garbage that was tolerated for a while should be examined now.
