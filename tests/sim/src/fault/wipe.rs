@@ -257,8 +257,8 @@ impl Cluster {
                 let has_requested =
                     request_evict_or_add(&mut self.world, &self.checkers, &mut self.workload, node, true);
                 // While all of a shard's nodes are down, only its initial members are known, and they seem complete.
-                let is_unknown = |shard| self.world.newest_descriptor(shard).is_none();
-                (has_requested || self.world.shard_ids().any(is_unknown)).then_some(stage)
+                let is_unknown = |shard: &Descriptor| self.world.newest_descriptor(shard.shard).is_none();
+                (has_requested || self.world.shards.iter().any(is_unknown)).then_some(stage)
             }
         };
         let Some(next) = next else {
