@@ -319,7 +319,7 @@ impl Cluster {
                     self.world.trace.record(self.world.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
-                    self.disaster.rollbacks.on_plan(&plan);
+                    self.disaster.rollbacks.on_plan(&plan, &surveys);
                     self.world.rare_events.recovery_orders += plan.orders.len() as u64;
                     self.send_to_survivors(&RecoveryRequest::Store(plan))?;
                 }

@@ -230,16 +230,27 @@ fn shard_that_loses_one_of_its_two_future_voters_returns_once_that_is_restored()
 /// A node still holds a snapshot whose release was lost, and has no budget for a second one.
 #[test]
 fn renewed_snapshot_does_not_compete_with_an_abandoned_one() {
-    let mut plan = RunPlan::draw(1_799_128_893_263);
-    plan.add_transactions();
-    plan.add_merges();
-    plan.combine_all_features();
-    plan.configure(None, None);
-    passes(plan);
+    passes_combined_as_shipped(1_799_128_893_263);
+}
+
+/// Only the lost nodes have absorbed a frozen shard and written to its keys. The frozen shard has kept its majority,
+/// so the recovery gives it no order.
+#[test]
+fn recovery_rolls_back_a_merge_that_only_the_lost_nodes_had_finished() {
+    passes_combined_as_shipped(1_799_128_893_625);
 }
 
 fn passes_as_shipped(seed: u64) {
     let mut plan = RunPlan::draw(seed);
+    plan.configure(None, None);
+    passes(plan);
+}
+
+fn passes_combined_as_shipped(seed: u64) {
+    let mut plan = RunPlan::draw(seed);
+    plan.add_transactions();
+    plan.add_merges();
+    plan.combine_all_features();
     plan.configure(None, None);
     passes(plan);
 }

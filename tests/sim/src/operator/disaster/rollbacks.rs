@@ -5,12 +5,16 @@
 //! can read it during that time, so the history ignores them. At the `Release`, the shard's rows become the
 //! history's next state. A shard that turns out to be frozen gets no `Release`. Its rows become the next state
 //! when its forced quorum has raised its versions, which is before its left neighbour can absorb it.
+//!
+//! A frozen shard that has kept its majority gets no order at all, but its keys may be rolled back too. The lost nodes
+//! may have absorbed it and written to its keys, and the released shard then absorbs the same frozen rows again. Those
+//! rows become the next state at the version of that `Release`.
 
 use crate::operator::disaster::Disaster;
 use crate::world::World;
-use floe_core::placement::recovery::StoredPlan;
-use floe_shard::ownership::{RecoveryOrder, Service};
-use floe_shard::{ShardId, StateView};
+use floe_core::placement::recovery::{StoredPlan, Survey};
+use floe_shard::ownership::{RecoveryOrder, ReleasedPiece, Service};
+use floe_shard::{Descriptor, ShardId, StateView};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The shards that recoveries are rolling back.
@@ -22,11 +26,13 @@ pub(crate) struct Rollbacks {
     releases: BTreeMap<(ShardId, u64), u64>,
     /// The version floor of each held shard's forced quorum.
     floors: BTreeMap<ShardId, u64>,
+    /// The frozen shards that a released shard is going to absorb, each with the version of that `Release`.
+    frozen_neighbors: BTreeMap<ShardId, u64>,
 }
 
 impl Rollbacks {
     /// Records the orders of a plan that is about to be stored.
-    pub(super) fn on_plan(&mut self, plan: &StoredPlan) {
+    pub(super) fn on_plan(&mut self, plan: &StoredPlan, surveys: &[Survey]) {
         for (_, shard, order) in &plan.orders {
             match order {
                 RecoveryOrder::ForceQuorum(_) => {
@@ -37,6 +43,9 @@ impl Rollbacks {
                 RecoveryOrder::Release(release) => {
                     for piece in &release.pieces {
                         self.releases.insert((ShardId(piece.shard), release.range_epoch), release.version);
+                        for neighbor in frozen_neighbors_of(piece, plan, surveys) {
+                            self.frozen_neighbors.insert(neighbor, release.version);
+                        }
                     }
                 }
                 RecoveryOrder::CreateEmpty(_) => {}
@@ -45,18 +54,53 @@ impl Rollbacks {
     }
 }
 
+/// The consecutive frozen shards that follow a released piece, and that it can absorb.
+fn frozen_neighbors_of(piece: &ReleasedPiece, plan: &StoredPlan, surveys: &[Survey]) -> Vec<ShardId> {
+    let is_released = |shard: ShardId| {
+        plan.orders.iter().any(|(_, id, order)| *id == shard.0 && matches!(order, RecoveryOrder::Release(_)))
+    };
+    let mut frozen = Vec::new();
+    for report in surveys.iter().flat_map(|survey| &survey.replicas) {
+        if report.ownership.service == Service::Frozen
+            && let Ok(descriptor) = Descriptor::decode(&report.descriptor)
+            && !is_released(descriptor.shard)
+        {
+            frozen.push((descriptor, report.ownership.absorb_fence_epoch));
+        }
+    }
+
+    let mut neighbors = Vec::new();
+    let mut end = &piece.range.1;
+    let mut fence_epoch = piece.absorb_fence_epoch;
+    while !end.is_empty()
+        && let Some((next, next_fence_epoch)) =
+            frozen.iter().find(|(next, _)| next.range.start == *end && next.epoch.range > fence_epoch)
+    {
+        neighbors.push(next.shard);
+        end = &next.range.end;
+        fence_epoch = *next_fence_epoch;
+    }
+    neighbors
+}
+
 impl Disaster {
     pub(crate) fn is_rolling_back(&self, shard: ShardId) -> bool {
         self.rollbacks.held.contains(&shard)
     }
 
     /// Returns the starting version and the rows of each shard that this node is the first to serve after its
-    /// `Release`, and of each frozen shard whose versions it has just raised.
+    /// `Release`, and of each frozen shard that a recovery has just rolled back.
     pub(crate) fn take_released(&mut self, world: &World, node: usize) -> Vec<(u64, StateView)> {
         let mut released = Vec::new();
         let cores = world.nodes[node].process.iter().flat_map(|process| &process.cores);
         for multi in cores.filter_map(|core| core.worker.multi()) {
-            let Rollbacks { held, releases, floors } = &mut self.rollbacks;
+            let Rollbacks { held, releases, floors, frozen_neighbors } = &mut self.rollbacks;
+            frozen_neighbors.retain(|&shard, &mut version| {
+                let is_frozen = multi.service(shard) == Some(Service::Frozen);
+                let Some(state) = is_frozen.then(|| multi.rows(shard)).flatten() else { return true };
+                released.push((version, state));
+                false
+            });
             floors.retain(|&shard, &mut floor| {
                 let is_raised =
                     multi.service(shard) == Some(Service::Frozen) && multi.version(shard) >= Some(floor);
