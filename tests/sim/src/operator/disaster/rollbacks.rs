@@ -69,6 +69,7 @@ fn frozen_neighbors_of(piece: &ReleasedPiece, plan: &StoredPlan, surveys: &[Surv
         }
     }
 
+    // The fence excludes a stale replica of a shard that was absorbed before a later split at the same key.
     let mut neighbors = Vec::new();
     let mut end = &piece.range.1;
     let mut fence_epoch = piece.absorb_fence_epoch;
