@@ -1,6 +1,6 @@
 //! Tests transactions, cross-shard batches and snapshots as an application uses them, with embedded and remote clients.
 
-mod backups;
+pub mod backups;
 mod contention;
 mod costs;
 mod kills;

@@ -16,6 +16,8 @@ use self::files::Corruption;
 use crate::fixture::{GUARD, floe, retry_until, temp_dir};
 use crate::storage::corruption::{IoErrors, metric};
 use crate::storage::full_disk::Mount;
+use crate::transactions::backups::backdate_checkpoints;
+use floe::remote::Connector;
 use floe::testing::Cluster;
 use floe::{Admin, CheckOptions, FindingKind, NodeId};
 use floe_checker::random::Random;
@@ -241,7 +243,24 @@ impl Operator {
         if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}").into()) }
     }
 
+    /// A node that restarted at the end of a backup keeps its checkpoints for an hour. This lets that hour pass.
+    /// Checkpoints that were used after the restart should have been released, so they are left for the check to find.
+    fn expire_unreleased_checkpoints(&mut self) {
+        for node in 1..=NODES {
+            let uptime = Duration::from_millis(self.cluster.engine(node).status().uptime_ms);
+            let held = Connector::default().ask_checkpoints(self.cluster.address(node), GUARD).unwrap();
+            if held.is_some_and(|held| held.unused_for >= uptime) {
+                self.history.push(format!("the checkpoints of node {node} expire"));
+                self.assert_no_healthy_replica_is_replaced();
+                self.cluster.stop(node);
+                backdate_checkpoints(&self.dirs[node as usize - 1], Duration::from_secs(3600));
+                self.cluster.restart(node).unwrap();
+            }
+        }
+    }
+
     fn assert_no_orphaned_files(&mut self) {
+        self.expire_unreleased_checkpoints();
         within_guard("the cluster is not healthy at the end", || self.check_healthy(None));
         for (engine, dir) in self.cluster.engines().zip(&self.dirs) {
             within_guard("files are left over", || files::check_no_orphans(dir, &engine.status()));

@@ -8,6 +8,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
 
 /// Interrupts a backup or restore, as a kill would, once it has processed `files` files in this stage.
 pub(super) fn interrupt_at<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
@@ -44,6 +45,11 @@ fn transfer_until(is_over: &AtomicBool, client: &Client, step: usize) {
 
 pub(super) fn checkpoints_in(dir: &Path) -> usize {
     fs::read_dir(dir.join("checkpoints")).map_or(0, Iterator::count)
+}
+
+/// Makes a stopped node's checkpoints look as if they had been unused for this long.
+pub fn backdate_checkpoints(dir: &Path, unused_for: Duration) {
+    fs::File::open(dir.join("checkpoints")).unwrap().set_modified(SystemTime::now() - unused_for).unwrap();
 }
 
 /// Threads transfer amounts between 200 accounts. A backup is interrupted, and resumed after a split, a move and

@@ -1,6 +1,6 @@
 //! Tests scheduled backups. They must handle failures without an operator, and leave output that makes sense later.
 
-use super::backups::{checkpoints_in, interrupt_at};
+use super::backups::{backdate_checkpoints, checkpoints_in, interrupt_at};
 use super::restores::{noise, outcome, restored};
 use super::{all_rows, cluster};
 use crate::fixture::{GUARD, eventually, holds, side_by_side, start_cluster, stdout_of_line, temp_dir};
@@ -11,7 +11,7 @@ use floe_checker::random::Random;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// Returns a backup that was interrupted after copying two of four shards. One row each in the first and the last shard
@@ -174,12 +174,34 @@ fn idle_time_of_interrupted_backup_survives_restart() {
     cluster.restart(1).unwrap();
     assert!(another(&cluster).unwrap_err().to_string().contains("another backup"));
 
-    // Pretend that the checkpoints were last used two minutes ago.
     cluster.stop(1);
-    let checkpoints = fs::File::open(cluster.dir(1).join("checkpoints")).unwrap();
-    checkpoints.set_modified(SystemTime::now() - Duration::from_secs(120)).unwrap();
+    backdate_checkpoints(&cluster.dir(1), Duration::from_secs(120));
     cluster.restart(1).unwrap();
     another(&cluster).unwrap();
+}
+
+#[test]
+fn node_that_is_down_when_backup_ends_treats_it_as_interrupted() {
+    let mut cluster = cluster(1, "lsm");
+    let client = cluster.connect().unwrap().with_timeout(Duration::from_secs(4));
+    client.put_blocking("z", "in the last shard").unwrap();
+    let mut is_running = true;
+    backup::create(&client, temp_dir(), &with_patience(GUARD), |progress| {
+        // The last row has been read, but its checkpoint has not been released.
+        if progress.rows == 1 && std::mem::take(&mut is_running) {
+            cluster.stop(1);
+        }
+    })
+    .unwrap();
+
+    cluster.restart(1).unwrap();
+    let error = backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {}).unwrap_err();
+    assert!(error.to_string().contains("wait a minute"), "{error}");
+
+    cluster.stop(1);
+    backdate_checkpoints(&cluster.dir(1), Duration::from_secs(3600));
+    cluster.restart(1).unwrap();
+    eventually(|| holds(checkpoints_in(&cluster.dir(1)), |count| *count == 0));
 }
 
 #[test]
