@@ -76,7 +76,8 @@ const ZERO_FILL_NS_PER_BYTE: Nanos = 16;
 enum AllocationStep {
     Idle,
     Creating(SegmentFile),
-    /// A file from the pool (the second field) is being renamed to the new segment (the first).
+    /// A file from the pool (the second field) is being renamed to the new segment (the first). The segment keeps its
+    /// planned size until that succeeds, because a crash may have left the file at a length that `Create` cannot write.
     Renaming(SegmentFile, SegmentFile),
     WritingHeader(SegmentFile),
     SyncingDirectory(SegmentFile),
@@ -259,11 +260,10 @@ impl SegmentAllocator {
             .map(|(at, _)| at)
     }
 
-    fn start(&mut self, now: Nanos, mut file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
+    fn start(&mut self, now: Nanos, file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
         self.step_started_at = now;
         if let Some(at) = self.find_reusable_file(&file) {
             let spare = self.pool.swap_remove(at);
-            file.bytes = spare.bytes;
             let call = DiskCall::Rename { from: spare.path.clone(), to: file.path.clone() };
             ops.issue(OpPurpose::SegmentAllocator, call, calls);
             self.step = AllocationStep::Renaming(file, spare);
@@ -302,8 +302,10 @@ impl SegmentAllocator {
                 self.pool.push(spare);
                 AllocationStep::AwaitingRetry(file, now + RETRY_NS)
             }
-            AllocationStep::Creating(file) | AllocationStep::Renaming(file, _) => {
+            AllocationStep::Creating(file @ SegmentFile { bytes, .. })
+            | AllocationStep::Renaming(file, SegmentFile { bytes, .. }) => {
                 result?;
+                let file = SegmentFile { bytes, ..file };
                 self.is_disk_full = false;
                 self.write_header(&file, position, ops, calls);
                 AllocationStep::WritingHeader(file)
@@ -433,7 +435,10 @@ impl SegmentAllocator {
 
     /// Bytes of all files that aren't in use.
     pub fn bytes(&self) -> u64 {
-        let preparing = self.in_preparation().map_or(0, |file| file.bytes);
+        let preparing = match &self.step {
+            AllocationStep::Renaming(_, spare) => spare.bytes,
+            _ => self.in_preparation().map_or(0, |file| file.bytes),
+        };
         let spare: u64 = self.ready.iter().chain(&self.pool).map(|file| file.bytes).sum();
         preparing + spare + self.bytes_removing
     }
@@ -475,6 +480,7 @@ impl SegmentAllocator {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::DiskDone;
 
     #[test]
     fn a_rename_that_keeps_failing_is_retried_after_a_pause() {
@@ -496,5 +502,34 @@ mod tests {
         assert!(calls.is_empty(), "{calls:?}");
         allocator.advance(RETRY_NS, &mut ops, &mut calls);
         assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+    }
+
+    /// A crash during a `Create` leaves a file of any length, which goes into the pool.
+    #[test]
+    fn new_file_has_the_planned_size_after_a_rename_of_a_partial_file_has_failed() {
+        let config = crate::tests::crash::config(1);
+        let planned = config.segment_bytes_min;
+        let partial = SegmentFile { id: 1, path: segment_path(&config.dir, 1), bytes: planned / 2 + 1 };
+        let recovered = RecoveredSegments { reusable_now: vec![partial], ..RecoveredSegments::default() };
+        let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &recovered);
+        let mut ops = Ops::default();
+        let mut calls = DiskCalls::default();
+        let full = || Err(DiskError { kind: DiskErrorKind::Full, message: String::new() });
+        let position = StreamPosition { seq: 1, oldest: 0, in_use: 0 };
+
+        // The disk is full, so the allocator falls back to the partial file, and cannot rename it either.
+        allocator.advance(0, &mut ops, &mut calls);
+        allocator.on_disk(0, full(), position, &mut ops, &mut calls).unwrap();
+        allocator.on_disk(0, Ok(DiskDone::Done), position, &mut ops, &mut calls).unwrap();
+        allocator.advance(0, &mut ops, &mut calls);
+        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+        assert_eq!(allocator.bytes(), planned / 2 + 1);
+        allocator.on_disk(0, full(), position, &mut ops, &mut calls).unwrap();
+
+        // Now a frame arrives that the partial file is too small for.
+        assert!(allocator.take(planned / 2).is_none());
+        allocator.advance(RETRY_NS, &mut ops, &mut calls);
+        let call = calls.pop();
+        assert!(matches!(call, Some((_, DiskCall::Create { len, .. })) if len == planned), "{call:?}");
     }
 }

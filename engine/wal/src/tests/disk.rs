@@ -116,6 +116,7 @@ impl Disk {
         match call {
             DiskCall::List { dir } => Ok(DiskDone::Listed(self.list(dir))),
             DiskCall::Create { path, len } => {
+                assert!(len.is_multiple_of(BLOCK as u64), "{call:?}");
                 self.creates += 1;
                 if self.capacity > 0 && self.used() + len > self.capacity {
                     self.create(path, *len as usize / 2);

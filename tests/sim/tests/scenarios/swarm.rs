@@ -240,6 +240,15 @@ fn recovery_rolls_back_a_merge_that_only_the_lost_nodes_had_finished() {
     passes_combined_as_shipped(1_799_128_893_625);
 }
 
+/// A crash has left a partial WAL segment. On a full disk, the node tries to reuse it, but the rename fails too.
+#[test]
+fn new_segment_does_not_take_the_length_of_a_partial_file() {
+    let mut plan = RunPlan::draw(1_799_171_561_001);
+    plan.add_transactions();
+    plan.configure(None, None);
+    passes(plan);
+}
+
 fn passes_as_shipped(seed: u64) {
     let mut plan = RunPlan::draw(seed);
     plan.configure(None, None);
