@@ -302,13 +302,13 @@ impl SegmentAllocator {
                 self.pool.push(spare);
                 AllocationStep::AwaitingRetry(file, now + RETRY_NS)
             }
-            AllocationStep::Creating(file @ SegmentFile { bytes, .. })
-            | AllocationStep::Renaming(file, SegmentFile { bytes, .. }) => {
+            AllocationStep::Creating(file) => {
                 result?;
-                let file = SegmentFile { bytes, ..file };
-                self.is_disk_full = false;
-                self.write_header(&file, position, ops, calls);
-                AllocationStep::WritingHeader(file)
+                self.on_file_in_place(file, position, ops, calls)
+            }
+            AllocationStep::Renaming(file, spare) => {
+                result?;
+                self.on_file_in_place(SegmentFile { bytes: spare.bytes, ..file }, position, ops, calls)
             }
             AllocationStep::WritingHeader(file) => {
                 if_planted!(Planted::SegmentNameNotSynced => return self.skip_sync(file, result));
@@ -336,13 +336,15 @@ impl SegmentAllocator {
         Ok(())
     }
 
-    fn write_header(
-        &self,
-        file: &SegmentFile,
+    /// Writes the header of a segment whose file has been created or renamed, and returns the next step.
+    fn on_file_in_place(
+        &mut self,
+        file: SegmentFile,
         position: StreamPosition,
         ops: &mut Ops,
         calls: &mut DiskCalls,
-    ) {
+    ) -> AllocationStep {
+        self.is_disk_full = false;
         let header = SegmentHeader {
             bytes: file.bytes,
             store_uuid: self.config.store_uuid,
@@ -361,6 +363,7 @@ impl SegmentAllocator {
             DiskCall::Write { path: file.path.clone(), offset: 0, data },
             calls,
         );
+        AllocationStep::WritingHeader(file)
     }
 
     fn on_ready(&mut self, file: SegmentFile) {
