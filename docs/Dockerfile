@@ -1,6 +1,6 @@
 # The command `floe` as an image. In the root of the repository:  docker build -f docs/Dockerfile -t floe .
 
-FROM rust:1-trixie AS build
+FROM rust:1.100-trixie AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked -p floe

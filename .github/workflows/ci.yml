@@ -19,8 +19,8 @@ jobs:
           fetch-depth: 0
       - name: Install the tools
         run: |
-          rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal --component rustfmt,clippy
+          rustup default 1.100
           cargo install --locked cargo-deny mdbook
       # As root, because some tests mount loop devices, and fail instead of skipping when CI is set.
       - name: Run all checks

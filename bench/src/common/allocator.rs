@@ -12,7 +12,6 @@ use std::ffi::CStr;
 use std::os::unix::process::CommandExt;
 use std::sync::LazyLock;
 
-use libmimalloc_sys::{mi_option_set, mi_option_t};
 use mimalloc::MiMalloc;
 
 /// If this environment variable is set, the process uses the system allocator instead.
@@ -59,18 +58,13 @@ pub fn change_to_system() -> std::io::Result<()> {
     Err(again.arg0(words.next().unwrap_or_default()).args(words).env(&*SYSTEM.to_string_lossy(), "1").exec())
 }
 
-/// mimalloc's `mi_option_purge_delay`, which is how long freed pages are kept before they are returned to the
-/// kernel. The crate has no constant for it, but its index is the same in mimalloc 2 and 3.
-const PURGE_DELAY: mi_option_t = 15;
-/// The purge delay in milliseconds. mimalloc's default is 1,000. This value is longer than the interval between two
-/// log truncations under load.
+/// How long mimalloc keeps freed pages before it returns them to the kernel, in milliseconds. Its default is 1,000.
+/// This value is longer than the interval between two log truncations under load.
 const PURGE_DELAY_MS: std::ffi::c_long = 10_000;
 
 /// Sets the purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it. Call this at the start of `main`.
 pub fn configure() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        // SAFETY: this sets a number in mimalloc's option table, which is allowed at any time, and the index is
-        // valid.
-        unsafe { mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) };
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
     }
 }

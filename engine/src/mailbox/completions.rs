@@ -276,6 +276,7 @@ mod tests {
     #[test]
     fn dropping_a_waker_that_owns_a_call_of_the_same_block_does_not_deadlock() {
         struct Task(#[expect(dead_code, reason = "it is only dropped")] Completion);
+        #[expect(clippy::manual_noop_waker, reason = "the waker has to own a call")]
         impl Wake for Task {
             fn wake(self: Arc<Self>) {}
         }

@@ -42,8 +42,8 @@ pub(super) fn put_u128(bytes: &mut [u8], at: usize, number: u128) {
 
 /// Whether all bytes are zero.
 pub(super) fn all_zero(bytes: &[u8]) -> bool {
-    let mut words = bytes.chunks_exact(8);
-    words.all(|word| u64_at(word, 0) == 0) && words.remainder().iter().all(|&byte| byte == 0)
+    let (words, rest) = bytes.as_chunks::<8>();
+    words.iter().all(|&word| word == [0; 8]) && rest.iter().all(|&byte| byte == 0)
 }
 
 /// `len` rounded up to 8.

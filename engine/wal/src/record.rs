@@ -426,7 +426,7 @@ fn parse_entries(body: &[u8], count: u32, first: u64) -> Result<Vec<Entry>, Reco
     let payloads = Bytes::copy_from_slice(payloads);
     let mut entries = Vec::with_capacity(count);
     let mut at = 0;
-    for (index, row) in (first..).zip(table.chunks_exact(TABLE_ROW)) {
+    for (index, row) in (first..).zip(table.as_chunks::<TABLE_ROW>().0) {
         let len = u32_at(row, 8) as usize;
         if len > payloads.len() - at || aligned(len) > payloads.len() - at {
             return Err(Damaged("an entry is longer than its record"));

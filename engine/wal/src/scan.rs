@@ -46,7 +46,7 @@ pub(super) struct HeaderCopies {
 /// Reads both copies from a file's first two blocks.
 pub(super) fn read_header(file: &SegmentFile, bytes: &[u8]) -> Result<HeaderCopies, String> {
     let mut copies = HeaderCopies::default();
-    for (copy, block) in bytes.chunks_exact(BLOCK).take(2).enumerate() {
+    for (copy, block) in bytes.as_chunks::<BLOCK>().0.iter().take(2).enumerate() {
         match parse_segment_header(copy, block) {
             Ok(header) if header.segment == file.id => {
                 copies.valid[copy] = true;

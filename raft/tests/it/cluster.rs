@@ -386,7 +386,7 @@ impl Cluster {
 
     fn queue_write(&mut self, number: usize, ready: &mut Ready) {
         let node = &mut self.nodes[number - 1];
-        let after_persist: Vec<_> = ready.messages_after_persist.drain(..).collect();
+        let after_persist = std::mem::take(&mut ready.messages_after_persist);
         if ready.write.is_none() && node.pending.is_empty() {
             for message in after_persist {
                 self.send(message);

@@ -387,7 +387,7 @@ fn replay(text: &str) -> String {
             // Skip the expected output, which ends at the first empty line.
             lines.by_ref().find(|line| line.is_empty());
             let script = script.as_mut().expect("a script begins with `nodes`");
-            let trace: Vec<String> = script.cluster.trace.drain(..).collect();
+            let trace = std::mem::take(&mut script.cluster.trace);
             script.cluster.check_log_matching();
             result += &(if trace.is_empty() { vec!["ok".into()] } else { trace }).join("\n");
             result += "\n\n";

@@ -322,7 +322,7 @@ impl Cluster {
             effects.misrouted.drain(..).map(|(id, misrouted)| (id, Reply::Refused(misrouted.refusal)));
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, class)| *class));
-        let events: Vec<_> = effects.events.drain(..).collect();
+        let events = std::mem::take(&mut effects.events);
         let tasks = std::mem::take(&mut effects.tasks);
         state.effects = effects;
 

@@ -265,7 +265,7 @@ fn read(client: &Client, writer: u32) -> Result<u64, Box<dyn Error>> {
 
 fn write(client: &Client, writer: u32, from: u64) {
     let mut value = vec![0xF1; 128];
-    for n in from + 1.. {
+    for n in from + 1..=u64::MAX {
         value[..8].copy_from_slice(&n.to_le_bytes());
         report(&format!("t {writer} {n}\n"));
         match client.put_blocking(key(writer), &value) {

@@ -222,7 +222,7 @@ impl Storage {
     }
 
     fn put(&self, key: Vec<u8>, value: &impl Serialize) -> Result<()> {
-        self.writer()?.put(key, postcard::to_stdvec(value).map_err(failed)?);
+        self.writer()?.put(key, postcard::to_vec(value).map_err(failed)?);
         Ok(())
     }
 

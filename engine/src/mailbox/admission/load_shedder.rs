@@ -58,7 +58,7 @@ impl LoadShedder {
     /// Admits a write, if the budget allows it.
     pub(in crate::mailbox) fn enter(&self) -> bool {
         let take = |room| (1..UNLIMITED).contains(&room).then(|| room - 1);
-        self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.rejects()
+        self.room.try_update(Relaxed, Relaxed, take).is_ok() || !self.rejects()
     }
 }
 

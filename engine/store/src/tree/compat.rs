@@ -121,7 +121,7 @@ fn check(table: &Table, recorded: Option<u64>, verify_bytes_left: &AtomicU64) ->
         Some(recorded) if recorded == table.summary.identity => {}
         Some(_) => verify::check_file_checksum(&table.path(), table.checksum)?,
         // The startup budget for reading SSTables is used up, so this one is left to the scrub.
-        None if verify_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
+        None if verify_bytes_left.try_update(Relaxed, Relaxed, afford).is_err() => {}
         None => match verify::check_file_checksum(&table.path(), table.checksum) {
             Err(error) if verify::check_blocks(&table.path()).is_err() => table.folder.record_error(&error),
             checked => checked?,
@@ -146,7 +146,8 @@ fn read_identities(dir: &DataPath) -> io::Result<BTreeMap<u64, u64>> {
     let mut file = dir.join(IDENTITIES).open()?;
     let mut bytes = vec![0; file.stat()?.len.min(IDENTITIES_BYTES_MAX) as usize];
     file.read_exact(&mut bytes)?;
-    Ok(bytes.chunks_exact(16).map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
+    let pairs = bytes.as_chunks::<16>().0.iter().map(|pair| pair.as_slice());
+    Ok(pairs.map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
 }
 
 fn name_of(list: u64) -> String {

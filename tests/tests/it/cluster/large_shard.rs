@@ -62,7 +62,7 @@ impl Drop for StopLoad<'_> {
 
 fn await_step(what: &str, limit: Duration, mut is_done: impl FnMut() -> bool) {
     let began = Instant::now();
-    retry_until(limit, Duration::from_millis(100), || is_done().then_some(()).ok_or(what));
+    retry_until(limit, Duration::from_millis(100), || is_done().ok_or(what));
     println!("{what} took {:.1?}", began.elapsed());
 }
 

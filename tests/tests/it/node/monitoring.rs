@@ -298,8 +298,7 @@ fn health_problem_metric_is_labeled_with_problem_kind() {
     cluster.add_joining("--set cores=1").with_metrics().start();
     let problems = |node: usize| {
         let page = cluster[node].page("/metrics");
-        let all =
-            page.lines().filter_map(|line| line.strip_prefix("floe_health_problem")?.strip_suffix(" 1"));
+        let all = page.lines().filter_map(|line| line.strip_circumfix("floe_health_problem", " 1"));
         Vec::from_iter(all.map(str::to_owned))
     };
     stdout_of(&cluster[1].address, &["drain", "2"]);

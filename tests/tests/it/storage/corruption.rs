@@ -21,7 +21,7 @@ const IN_SECOND_PAGE: usize = 1_150_000;
 const VALUE: [u8; 10_000] = [7; 10_000];
 
 fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    retry_until(Duration::from_secs(40), Duration::from_millis(20), || condition().then_some(()).ok_or(what));
+    retry_until(Duration::from_secs(40), Duration::from_millis(20), || condition().ok_or(what));
 }
 
 fn key(row: usize) -> String {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
-    retry_until(GUARD, Duration::from_millis(5), || condition().then_some(()).ok_or(what));
+    retry_until(GUARD, Duration::from_millis(5), || condition().ok_or(what));
 }
 
 #[test]

@@ -49,9 +49,7 @@ impl Load {
 
     fn await_progress(&self) {
         let wanted = self.rounds.load(Ordering::Relaxed) + 5 * u64::from(WRITERS);
-        eventually(|| {
-            (self.rounds.load(Ordering::Relaxed) >= wanted).then_some(()).ok_or("the load makes no progress")
-        });
+        eventually(|| (self.rounds.load(Ordering::Relaxed) >= wanted).ok_or("the load makes no progress"));
     }
 }
 

@@ -184,7 +184,7 @@ fn read_head(client: &mut impl Read) -> io::Result<String> {
             read => head.extend_from_slice(&part[..read]),
         }
     }
-    Ok(String::from_utf8_lossy(&head).into_owned())
+    Ok(String::from_utf8_lossy_owned(head))
 }
 
 /// A connection whose reads and writes fail once a deadline has passed.

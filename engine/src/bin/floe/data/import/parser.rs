@@ -495,7 +495,7 @@ impl Head<'_> {
         }
         let mut best_score = (0, 1);
         let mut best_separator = None;
-        for separator in [b'\t', b';', b',', b'|'] {
+        for separator in *b"\t;,|" {
             let widths: Vec<_> = self
                 .sample(Layout::Csv { separator, is_spaced: true }, Format::Csv)
                 .iter()
