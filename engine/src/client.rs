@@ -322,6 +322,8 @@ fn decide_get(answer: Reply) -> Result<Option<Versioned>, ReadError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use floe_shard::request::{Rest, Row};
 
@@ -357,7 +359,7 @@ mod tests {
         let read = |reason| decide_get(Reply::Unknown(reason)).expect_err("a read without a response fails");
         assert_eq!(read(UnknownReason::DeadlinePassed), ReadError::TimedOut);
         for reason in [UnknownReason::ShuttingDown, UnknownReason::Disconnected] {
-            assert!(matches!(read(reason), ReadError::Unavailable(_)), "{reason:?} is not a timeout");
+            assert_matches!(read(reason), ReadError::Unavailable(_), "{reason:?} is not a timeout");
         }
     }
 }

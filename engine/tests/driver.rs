@@ -33,6 +33,7 @@ use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use metrics::{CoreMetrics, TURN_BOUNDS_NS};
 use panics::core_panic_aborts_the_process_with_a_report;
 use seam::{Effects, Event, Input};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -169,7 +170,7 @@ impl Node {
     /// Waits until [`Server`] reports that a connection was opened (`UP`) or closed (`DOWN`).
     fn await_connection(&self, what: ShardId) {
         let event = self.events.recv_timeout(HANG_TIMEOUT).expect("every connection change is reported").1;
-        assert!(matches!(event, Event::Leader { shard, .. } if shard == what), "{event:?}, not {what}");
+        assert_matches!(event, Event::Leader { shard, .. } if shard == what, "{event:?}, not {what}");
     }
 
     /// Waits until the script reports that it has finished.
@@ -310,7 +311,7 @@ fn busy_worker_does_not_starve_disk_or_network(driver: DriverKind) {
     let two = start(&dir.path().join("2"), options, script(2));
     for node in [&one, &two] {
         let event = node.events.recv_timeout(HANG_TIMEOUT).expect("the disk and the network make progress");
-        assert!(matches!(event.1, Event::Leader { .. }), "{event:?}");
+        assert_matches!(event.1, Event::Leader { .. }, "{event:?}");
     }
     // A shutdown must also reach a core that is never idle.
     for mut node in [one, two] {
@@ -361,7 +362,7 @@ fn no_wake_up_from_another_thread_is_lost(driver: DriverKind) {
                 assert!(
                     mailbox.post(Post { request, deadline: 0, park_until: 0, slot: slot.clone() }).is_ok()
                 );
-                assert!(matches!(slot.wait(Nanos::MAX), Reply::Written { .. }));
+                assert_matches!(slot.wait(Nanos::MAX), Reply::Written { .. });
                 if (iteration * 7 + thread) % 97 == 0 {
                     // Pause long enough for the core to go to sleep.
                     std::thread::sleep(Duration::from_micros(300));
@@ -401,7 +402,7 @@ fn handshake(to: std::net::SocketAddr) -> TcpStream {
     let mut reply = [0; transport::REPLY_LEN];
     socket.read_exact(&mut reply).unwrap();
     let reply = transport::HelloReply::parse(&reply).unwrap();
-    assert!(matches!(reply, transport::HelloReply::Accepted(_)), "{reply:?}");
+    assert_matches!(reply, transport::HelloReply::Accepted(_));
     socket
 }
 
@@ -439,7 +440,7 @@ fn corrupt_frame_closes_only_its_connection(driver: DriverKind) {
     await_closed(first);
     node.await_connection(DOWN);
     node.await_connection(UP);
-    assert!(matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Reply::Written { .. }));
+    assert_matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Reply::Written { .. });
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
     await_closed(second);
@@ -512,7 +513,7 @@ fn frames_of_all_sizes_arrive_whole_and_in_order(driver: DriverKind) {
     let two = start(&dir.path().join("2"), options, script(2));
     for node in [&one, &two] {
         let event = node.events.recv_timeout(HANG_TIMEOUT).expect("all frames arrive");
-        assert!(matches!(event.1, Event::Leader { .. }), "{event:?}");
+        assert_matches!(event.1, Event::Leader { .. }, "{event:?}");
     }
     for mut node in [one, two] {
         node.mailbox.control(Control::Shutdown);

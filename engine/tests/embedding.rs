@@ -8,6 +8,7 @@ use floe::{
     Bytes, Client, Config, Data, DumpHead, Engine, KeyRange, Mark, Query, ReadError, Row, ScanOptions,
     Versioned, WriteBatch, WriteError,
 };
+use std::assert_matches;
 use std::borrow::Cow;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
@@ -84,8 +85,9 @@ where
     let mut batch = WriteBatch::new();
     batch.if_equals(key, value).delete(key).put(key, value);
     let written = client.write_blocking(&batch).expect("nothing is wrong");
-    assert!(
-        matches!(written, floe::WriteOutcome::Written { .. }),
+    assert_matches!(
+        written,
+        floe::WriteOutcome::Written { .. },
         "the batch encodes keys and values as the client does"
     );
 }
@@ -115,10 +117,10 @@ fn concurrent_stops_release_the_directory_and_keep_acknowledged_writes() {
     };
     thread::scope(|scope| [scope.spawn(stop), scope.spawn(stop)].map(|_| ()));
     let (written, refused) = writer.join().expect("no thread panics").expect("the writer ends with an error");
-    assert!(matches!(refused, WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_)), "{refused}");
+    assert_matches!(refused, WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_), "{refused}");
     engine.stop();
-    assert!(matches!(client.put_blocking("late", ""), Err(WriteError::Unavailable(_))));
-    assert!(matches!(client.get_blocking("late"), Err(ReadError::Unavailable(_))));
+    assert_matches!(client.put_blocking("late", ""), Err(WriteError::Unavailable(_)));
+    assert_matches!(client.get_blocking("late"), Err(ReadError::Unavailable(_)));
     assert!(engine.status().cores.is_empty() && engine.failure().is_none() && engine.notice().is_none());
     assert!(engine.metrics().commits >= written);
     drop(engine);

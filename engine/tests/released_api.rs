@@ -10,6 +10,7 @@ use floe::{
     ReplicaStatus, Row, ScanOptions, Seat, ShardId, StartReport, Store, TransferError, UnknownReason,
     VALUE_BYTES_MAX, Versioned, WalSettings, WriteBatch, WriteError, WriteOutcome,
 };
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -83,21 +84,22 @@ fn write(client: &Client) {
     batch.if_equals("ice/floe", "drifts").if_version("ice/floe", version).if_absent("ice/none");
     batch.put("ice/floe", "melts").delete("ice/berg").delete_range("ice/x", "ice/z");
     assert!(!batch.is_empty() && batch.first_key().is_some() && batch.keys().count() > 0);
-    assert!(
-        matches!(client.write(&batch).wait(), Ok(WriteOutcome::Written { version: later }) if later > version)
+    assert_matches!(
+        client.write(&batch).wait(),
+        Ok(WriteOutcome::Written { version: later }) if later > version
     );
     assert_eq!(client.write_blocking(&batch), Ok(WriteOutcome::ConditionFailed { condition: 0 }));
     client.delete("ice/none").wait().expect("nothing is wrong");
     client.delete_blocking("ice/none").expect("nothing is wrong");
     let long = [1; KEY_BYTES_MAX + 1];
-    assert!(matches!(
+    assert_matches!(
         client.put_blocking(long, "").expect_err("it is too long"),
         WriteError::Invalid(CommandError::KeyTooLong { .. })
-    ));
+    );
     const { assert!(VALUE_BYTES_MAX > 1 << 20 && BATCH_BYTES_MAX >= VALUE_BYTES_MAX && MEMBER_CHANGES_MAX > 1) };
     let spans: Result<WriteOutcome, WriteError> =
         client.write_blocking(WriteBatch::new().put("\u{1}", "").put("\u{7f}", ""));
-    assert!(matches!(spans, Err(error @ WriteError::SpansShards { .. }) if error.is_surely_not_done()));
+    assert_matches!(spans, Err(error @ WriteError::SpansShards { .. }) if error.is_surely_not_done());
 }
 
 fn read(client: &Client) {

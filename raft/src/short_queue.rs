@@ -107,6 +107,7 @@ impl<T> DerefMut for ShortQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
     use std::collections::VecDeque;
 
     #[test]
@@ -135,6 +136,6 @@ mod tests {
             queue.push(item);
             queue.pop_if(|oldest| oldest + 5 <= item);
         }
-        assert!(matches!(queue.0, Items::Heap { items, .. } if items.capacity() <= 16));
+        assert_matches!(queue.0, Items::Heap { items, .. } if items.capacity() <= 16);
     }
 }

@@ -484,6 +484,8 @@ pub fn check_limits(command: &CommandView) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -545,7 +547,7 @@ mod tests {
         let mut batch = WriteBatch::new();
         let value = Bytes::from(vec![1; VALUE_BYTES_MAX]);
         batch.put("a", value.clone()).put("b", value);
-        assert!(matches!(encode(&batch, 1), Err(CommandError::BatchTooLarge(_))));
+        assert_matches!(encode(&batch, 1), Err(CommandError::BatchTooLarge(_)));
         assert!(encode_put(1, &key[1..], &[1; 100]).is_ok());
     }
 

@@ -338,6 +338,8 @@ fn decode_membership(bytes: &[u8]) -> Option<Membership> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::descriptor::pre_split;
     use crate::{MemoryStore, NodeId, StateMachine};
@@ -389,7 +391,7 @@ mod tests {
             assert!(open_dump(&bytes.slice(..at)).is_err(), "cut at {at}");
         }
         let longer = Bytes::from([&bytes[..], &[0]].concat());
-        assert!(matches!(open_dump(&longer), Err(DumpError::Checksum { .. })));
+        assert_matches!(open_dump(&longer), Err(DumpError::Checksum { .. }));
         assert_eq!(open_dump(&Bytes::new()), Err(DumpError::Length { is: 0 }));
         assert_eq!(open_dump(&bytes.slice(..50)), Err(DumpError::Length { is: 50 }));
         assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotADump));

@@ -57,6 +57,8 @@ fn informativeness(error: &DialError) -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -70,7 +72,7 @@ mod tests {
         let all = |ports: [u16; 4]| {
             try_all(&ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)))[..], attempt)
         };
-        assert!(matches!(all([1, 2, 3, 4]), Ok(4)));
-        assert!(matches!(all([1, 2, 1, 3]), Err(DialError::Refused(RefusalCode::OtherStore, _))));
+        assert_matches!(all([1, 2, 3, 4]), Ok(4));
+        assert_matches!(all([1, 2, 1, 3]), Err(DialError::Refused(RefusalCode::OtherStore, _)));
     }
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::mailbox::{Control, Mailbox};
 use floe_core::protocol::codec::checksum;
 use floe_shard::NodeId;
+use std::assert_matches;
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -149,7 +150,7 @@ fn each_invalid_hello_is_rejected_with_its_own_code() {
     assert_eq!(refused(Hello { node: NodeId(10), ..good }), RefusalCode::WrongDirection);
     assert_eq!(refused(Hello { target_core: 2, ..good }), RefusalCode::NoSuchCore);
     assert_eq!(refused(Hello { store_uuid: 109, ..good }), RefusalCode::DuplicateStore);
-    assert!(matches!(ask(acceptor.address(), &good), HelloReply::Accepted(_)));
+    assert_matches!(ask(acceptor.address(), &good), HelloReply::Accepted(_));
     // Wait for the connection, because the acceptor records the peer's directory id only after it has replied.
     await_accepted(&mailboxes[0]);
     assert_eq!(refused(Hello { node: NodeId(2), ..good }), RefusalCode::DuplicateStore);
@@ -262,9 +263,9 @@ fn hello_must_have_a_node_id_for_a_core_and_none_for_a_client() {
     }
     let (acceptor, _) = acceptor(1, &[1]);
     let refused = ask(acceptor.address(), &Hello::of_client(0xC1));
-    assert!(matches!(refused, HelloReply::Refused { code: RefusalCode::ManyClients, .. }), "{refused:?}");
+    assert_matches!(refused, HelloReply::Refused { code: RefusalCode::ManyClients, .. });
     let refused = ask(acceptor.address(), &Hello::of_client(7));
-    assert!(matches!(refused, HelloReply::Refused { code: RefusalCode::WrongCluster, .. }), "{refused:?}");
+    assert_matches!(refused, HelloReply::Refused { code: RefusalCode::WrongCluster, .. });
 }
 
 /// A peer claims to know a start of this node that the node has no record of. That proves the directory to be an

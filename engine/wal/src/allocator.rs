@@ -482,6 +482,8 @@ impl SegmentAllocator {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::disk::DiskDone;
 
@@ -496,7 +498,7 @@ mod tests {
         let mut calls = DiskCalls::default();
         for _ in 0..2 {
             allocator.advance(0, &mut ops, &mut calls);
-            assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+            assert_matches!(calls.pop(), Some((_, DiskCall::Rename { .. })));
             let full = DiskError { kind: DiskErrorKind::Full, message: String::new() };
             let position = StreamPosition { seq: 1, oldest: 0, in_use: 0 };
             allocator.on_disk(0, Err(full), position, &mut ops, &mut calls).unwrap();
@@ -504,7 +506,7 @@ mod tests {
         allocator.advance(RETRY_NS - 1, &mut ops, &mut calls);
         assert!(calls.is_empty(), "{calls:?}");
         allocator.advance(RETRY_NS, &mut ops, &mut calls);
-        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+        assert_matches!(calls.pop(), Some((_, DiskCall::Rename { .. })));
     }
 
     /// A crash during a `Create` leaves a file of any length, which goes into the pool.
@@ -525,7 +527,7 @@ mod tests {
         allocator.on_disk(0, full(), position, &mut ops, &mut calls).unwrap();
         allocator.on_disk(0, Ok(DiskDone::Done), position, &mut ops, &mut calls).unwrap();
         allocator.advance(0, &mut ops, &mut calls);
-        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+        assert_matches!(calls.pop(), Some((_, DiskCall::Rename { .. })));
         assert_eq!(allocator.bytes(), planned / 2 + 1);
         allocator.on_disk(0, full(), position, &mut ops, &mut calls).unwrap();
 
@@ -533,6 +535,6 @@ mod tests {
         assert!(allocator.take(planned / 2).is_none());
         allocator.advance(RETRY_NS, &mut ops, &mut calls);
         let call = calls.pop();
-        assert!(matches!(call, Some((_, DiskCall::Create { len, .. })) if len == planned), "{call:?}");
+        assert_matches!(call, Some((_, DiskCall::Create { len, .. })) if len == planned);
     }
 }

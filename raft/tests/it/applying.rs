@@ -3,6 +3,7 @@
 
 use crate::cluster::{Cluster, replica};
 use floe_raft::{Config, Entry, EntryKind, Index, NotHeld, Raft, Ready};
+use std::assert_matches;
 use std::ops::Range;
 
 fn deliver_all(cluster: &mut Cluster) {
@@ -24,7 +25,7 @@ fn cluster_with_leader(config: Config) -> Cluster {
 fn propose(cluster: &mut Cluster, count: usize) {
     for _ in 0..count {
         let proposed = cluster.with(1, |raft, now| raft.propose(now, EntryKind::Command, 0, "x".into()));
-        assert!(matches!(proposed, Some(Ok(_))), "{proposed:?}");
+        assert_matches!(proposed, Some(Ok(_)));
     }
 }
 

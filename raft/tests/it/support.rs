@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "rules are tests, also where a planted bug runs them")]
 
 use floe_raft::*;
+use std::assert_matches;
 use std::sync::Arc;
 
 const SECOND: Nanos = 1_000_000_000;
@@ -211,10 +212,10 @@ fn tied_replica_rejects_pre_vote_and_notifies_its_leader() {
     tied.sent();
     tied.step(SECOND, RIVAL, 2, Body::PreVote { last: Mark::ZERO }, None);
     let sent = tied.sent();
-    assert!(matches!(
+    assert_matches!(
         sent[..],
         [(LEADER, Body::HeartbeatReply { .. }), (RIVAL, Body::PreVoteReply { granted: false })]
-    ));
+    );
 }
 
 macro_rules! rules {

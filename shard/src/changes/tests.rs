@@ -5,6 +5,7 @@ use crate::command::changes::net_effect;
 use crate::command::transaction::Span;
 use crate::*;
 use floe_raft::Nanos;
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 const SECOND: Nanos = 1_000_000_000;
@@ -262,7 +263,7 @@ fn sweep_of_empty_span_is_rejected() {
         core.multi.submit_to_leader(core.now, id, core.shards[0].route(), LeaderRequest::Changes(sweep));
     core.run_for(1000);
     let answer = immediate.err().or(core.answers.remove(&id));
-    assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
+    assert_matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. })));
 }
 
 #[test]

@@ -15,6 +15,7 @@ use super::*;
 use crate::*;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -240,18 +241,18 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
 fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     let mut leader = Leader::new();
     assert!(is_written(leader.call(prepare(1, put_part("a", 1)))));
-    assert!(matches!(leader.call(scan(Consistency::ANY_AGE)), Some(Answer::Rows { .. })));
+    assert_matches!(leader.call(scan(Consistency::ANY_AGE)), Some(Answer::Rows { .. }));
     let waiting = leader.submit(scan(Consistency::Linearizable));
     assert_eq!((leader.answer(waiting), leader.call(prepare(2, put_part("b", 1)))), (None, LOCKED));
     leader.run_for(SECOND * 9 / 10);
     assert_eq!(leader.recoveries, []);
     leader.run_for(SECOND / 2);
-    assert!(matches!(leader.recoveries[..], [TransactionRecovery { kind: RecoveryKind::Part, .. }]));
+    assert_matches!(leader.recoveries[..], [TransactionRecovery { kind: RecoveryKind::Part, .. }]);
     assert!(is_written(leader.call(prepare(3, put_part("b", 1)))));
     leader.abort(1);
     assert_eq!(leader.answer(waiting), None, "the woken scan must wait for the newer lock");
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert!(matches!(leader.answer(waiting), Some(Answer::Refused(Refusal::WrongEpoch { .. }))));
+    assert_matches!(leader.answer(waiting), Some(Answer::Refused(Refusal::WrongEpoch { .. })));
 }
 
 #[test]

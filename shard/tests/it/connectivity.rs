@@ -1,6 +1,8 @@
 //! Partial network partitions (Howard & Abraham 2020): which node becomes the leader, how quickly, and whether its
 //! leadership is stable.
 
+use std::assert_matches;
+
 use crate::cluster::{Cluster, MS};
 use crate::{S1, one_shard, others};
 use floe_raft::Term;
@@ -25,7 +27,7 @@ fn settled_cluster() -> (Cluster, usize) {
 fn assert_stable(cluster: &mut Cluster, leader: usize) {
     let before = terms(cluster);
     for _ in 0..20 {
-        assert!(matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. }));
+        assert_matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. });
         cluster.run(ELECTION_TIMEOUT_MS / 2);
     }
     assert_eq!(terms(cluster), before, "a term has increased");

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use floe_raft::{Body, FollowerStamp, Mark, Message, ReplicaId};
 use floe_shard::output::{DumpRemove, DumpSave, LogWrite, Output};
 use floe_shard::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 const MS: u64 = 1_000_000;
@@ -247,5 +248,5 @@ fn busy_shard_keeps_only_log_needed_by_follower_or_reset() {
     leader.fill(0, 1000);
     assert!(leader.learner_acknowledges_all() > 1000, "the log that the `Reset` needs should be kept");
     let writes = leader.complete_save(0, 1, 100).writes;
-    assert!(matches!(writes.last(), Some(LogWrite::Reset(state)) if state.entries.len() == 1));
+    assert_matches!(writes.last(), Some(LogWrite::Reset(state)) if state.entries.len() == 1);
 }

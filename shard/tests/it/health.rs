@@ -1,5 +1,7 @@
 //! A core that keeps rejecting writes transfers its leaderships to cores that accept them.
 
+use std::assert_matches;
+
 use crate::S1;
 use crate::cluster::Cluster;
 use floe_shard::*;
@@ -29,7 +31,7 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
         cluster.run(3_000);
         assert_eq!(led(&cluster), [0, 6, 6], "{reason:?}");
         let leader = cluster.await_leader(S1);
-        assert!(matches!(cluster.put(leader, S1, b"\0", b""), Answer::Written { .. }));
+        assert_matches!(cluster.put(leader, S1, b"\0", b""), Answer::Written { .. });
         cluster.run(15_000);
         assert_eq!(
             elections(&cluster) - before,
@@ -125,6 +127,6 @@ fn full_follower_serves_reads_until_it_lags_and_then_redirects_them() {
     let read = || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal);
     cluster.nodes[full].multi.refuse_proposals(Some(BusyReason::DiskFull));
     assert_eq!(cluster.request(full, read()), Answer::Value(None));
-    assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));
+    assert_matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. });
     assert_eq!(cluster.request(full, read()), Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
 }

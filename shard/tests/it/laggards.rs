@@ -1,5 +1,7 @@
 //! A replica that lags only slightly catches up from the log rather than from a snapshot, even if the leader changes.
 
+use std::assert_matches;
+
 use crate::cluster::Cluster;
 use crate::{S1, fill, others, small_logs};
 use floe_raft::{FeedState, Index, Raft};
@@ -117,7 +119,7 @@ fn follower_lagging_in_many_shards_gets_snapshots_without_timeouts() {
         for put in 0..20 {
             let key = [&start[..], &[1, put]].concat();
             let answer = cluster.put(leader, *shard, &key, &[put; 1024]);
-            assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+            assert_matches!(answer, Answer::Written { .. });
         }
     }
     cluster.run(100);

@@ -1,6 +1,8 @@
 //! The Raft logs of a core share one memory budget. When it runs out, the entries kept for lagging followers are
 //! dropped first, and only then are writes rejected. No request waits forever.
 
+use std::assert_matches;
+
 use crate::cluster::{Cluster, MS, write};
 use crate::others;
 use floe_shard::*;
@@ -50,7 +52,7 @@ fn put_all(cluster: &mut Cluster, shards: &[ShardId], puts: usize) {
     for number in 0..puts {
         for &shard in shards {
             let answer = put(cluster, shard, number);
-            assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+            assert_matches!(answer, Answer::Written { .. });
             for node in &cluster.nodes {
                 let bytes = node.multi.log_bytes();
                 assert!(bytes < BUDGET, "{}: {bytes} bytes of log, put {number} of {shard}", node.addr);
@@ -109,7 +111,7 @@ fn writes_get_busy_while_snapshots_hang_and_succeed_afterwards() {
         if answer == busy {
             break;
         }
-        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+        assert_matches!(answer, Answer::Written { .. });
         written += 1;
         assert!(written < 1000, "writes are never rejected");
     }
@@ -138,7 +140,7 @@ fn follower_with_hanging_snapshots_stays_within_budget_while_writes_continue() {
     cluster.nodes[stuck].snapshots_stuck = true;
     for number in 0..1000 {
         let answer = put(&mut cluster, shard, number);
-        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+        assert_matches!(answer, Answer::Written { .. });
         let bytes = cluster.nodes[stuck].multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{bytes} bytes of log on the follower, put {number}");
     }
@@ -196,7 +198,7 @@ fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
     for number in 0..1000 {
         let key = format!("{number:04}");
         let answer = cluster.put(leader, shard, key.as_bytes(), &[number as u8; 1024]);
-        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+        assert_matches!(answer, Answer::Written { .. });
     }
     cluster.isolated = [gone].into();
     let requests: Vec<_> = (0..BUDGET >> 10)
@@ -212,6 +214,6 @@ fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
         cluster.now - started_at
     );
     let first = &cluster.nodes[leader].answers[&requests[0]];
-    assert!(matches!(first, Answer::Written { .. }), "{first:?}");
+    assert_matches!(first, Answer::Written { .. });
     assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "the transfer was restarted");
 }

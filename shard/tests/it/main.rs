@@ -30,6 +30,8 @@ mod staging;
 mod store_internals;
 mod support;
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use cluster::{Cluster, MS, get, value_of, write};
 use floe_shard::*;
@@ -59,7 +61,7 @@ fn others(node: usize) -> [usize; 2] {
 fn fill(cluster: &mut Cluster, leader: usize, puts: usize) {
     for put in 0..puts {
         let answer = cluster.put(leader, S1, format!("k{}", put % 50).as_bytes(), &[put as u8; 1024]);
-        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+        assert_matches!(answer, Answer::Written { .. });
     }
 }
 
@@ -153,7 +155,7 @@ fn invalid_or_unadmitted_write_is_rejected_before_proposal() {
     for command in [&b""[..], &[1, 0, 0, 0, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9]] {
         let command = Bytes::copy_from_slice(command);
         let answer = cluster.request(leader, Request::Write { shard: S1, command });
-        assert!(matches!(answer, Answer::Refused(Refusal::BadCommand { .. })), "{answer:?}");
+        assert_matches!(answer, Answer::Refused(Refusal::BadCommand { .. }));
     }
     let nowhere = cluster.put(leader, ShardId(99), b"a", b"");
     assert_eq!(nowhere, Answer::Refused(Refusal::NoSuchShard { shard: ShardId(99) }));
@@ -177,13 +179,13 @@ fn nearly_full_disk_accepts_only_deletes() {
     assert_eq!(write(WriteBatch::new().put("b", "")), refused);
     assert_eq!(write(WriteBatch::new().delete("a").put("b", "")), refused);
     let deleted = write(WriteBatch::new().if_equals("a", "1").delete("a"));
-    assert!(matches!(deleted, Answer::Written { .. }), "{deleted:?}");
+    assert_matches!(deleted, Answer::Written { .. });
     let deleted = write(WriteBatch::new().delete_range("b", "c"));
-    assert!(matches!(deleted, Answer::Written { .. }), "{deleted:?}");
+    assert_matches!(deleted, Answer::Written { .. });
     for node in cluster.nodes.iter_mut() {
         node.multi.refuse_growth(false);
     }
-    assert!(matches!(cluster.put(leader, S1, b"b", b""), Answer::Written { .. }));
+    assert_matches!(cluster.put(leader, S1, b"b", b""), Answer::Written { .. });
     cluster.run(100);
     cluster.assert_equal_states(S1);
 }
@@ -232,7 +234,7 @@ fn write_in_flight_completes_after_all_disks_stall_and_recover() {
     }
     cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
     let answer = &cluster.nodes[leader].answers[&id];
-    assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+    assert_matches!(answer, Answer::Written { .. });
 }
 
 #[test]
@@ -315,7 +317,7 @@ fn isolated_leader_serves_no_stale_read() {
     cluster.put(new, S1, b"a", b"2");
     cluster.run(1000);
     let answer = cluster.nodes[old].answers.get(&read);
-    assert!(matches!(answer, Some(Answer::Refused(Refusal::NotLeader { .. }))), "{answer:?}");
+    assert_matches!(answer, Some(Answer::Refused(Refusal::NotLeader { .. })));
 }
 
 #[test]

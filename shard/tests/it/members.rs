@@ -1,5 +1,7 @@
 //! Adding, promoting and removing the members of a shard.
 
+use std::assert_matches;
+
 use crate::cluster::{Cluster, MS, addr, get, value_of};
 use crate::{S1, fill};
 use floe_raft::{Mark, ReplicaId};
@@ -359,7 +361,7 @@ fn quiescent_leader_checks_voter_liveness_before_membership_change() {
     // A change that leaves a live quorum is accepted on the first attempt.
     cluster.run(3000);
     assert_eq!(change(&mut cluster, &[seat(dead, Seat::Vacant)]), Answer::Done);
-    assert!(matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. }));
+    assert_matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. });
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Quiesced groups send no messages, and still notice when they need a new leader.
 
+use std::assert_matches;
+
 use crate::cluster::{Cluster, MS};
 use crate::{S1, one_shard, others};
 use floe_raft::Term;
@@ -64,17 +66,17 @@ fn write_or_linearizable_read_wakes_only_its_group() {
         let key = cluster.map.get(shard).unwrap().range.start.to_vec();
         let key: &'static [u8] = Box::leak([&key[..], b"\0"].concat().into_boxed_slice());
         let answer = cluster.put(leader, shard, key, b"1");
-        assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+        assert_matches!(answer, Answer::Written { .. });
         assert_eq!(quiet_replicas(&cluster), 33);
         cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
         cluster.assert_equal_states(shard);
         let started_at = cluster.now;
-        assert!(matches!(cluster.get(leader, shard, key), Answer::Value(Some(_))));
+        assert_matches!(cluster.get(leader, shard, key), Answer::Value(Some(_)));
         assert!(cluster.now - started_at < 20 * MS, "woken within {} ns", cluster.now - started_at);
         assert_eq!(quiet_replicas(&cluster), 33, "a linearizable read should wake its group");
         let stale = crate::cluster::get(shard, key, Consistency::ANY_AGE);
         cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
-        assert!(matches!(cluster.request(leader, stale), Answer::Value(Some(_))));
+        assert_matches!(cluster.request(leader, stale), Answer::Value(Some(_)));
         cluster.run(5);
         assert_eq!(quiet_replicas(&cluster), 36, "a stale read should wake no group");
     }

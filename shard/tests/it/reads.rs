@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, MS, get, value_of, write};
 use crate::{S1, fill, one_shard, others};
 use floe_shard::*;
+use std::assert_matches;
 use std::time::Duration;
 
 const LOCAL: Consistency = Consistency::LinearizableLocal;
@@ -76,7 +77,7 @@ fn partitioned_follower_rejects_read_within_election_timeout() {
     cluster.isolated.insert(alone);
     let began = cluster.now;
     let answer = cluster.request(alone, get(S1, b"a", LOCAL));
-    assert!(matches!(answer, Answer::Refused(Refusal::NotLeader { .. })), "{answer:?}");
+    assert_matches!(answer, Answer::Refused(Refusal::NotLeader { .. }));
     let waited = (cluster.now - began) / MS;
     assert!(waited <= 301, "{waited} ms, an election timeout has 300");
 }
@@ -118,7 +119,7 @@ fn deposed_quiescent_leader_rejects_stale_read_beyond_its_bound() {
     cluster.run(400);
     let max = Duration::from_millis(300);
     let answer = cluster.request(old, get(S1, b"a", Consistency::Stale { max }));
-    assert!(matches!(answer, Answer::Refused(Refusal::TooStale { .. })), "{answer:?}");
+    assert_matches!(answer, Answer::Refused(Refusal::TooStale { .. }));
 }
 
 /// The follower sends its ReadIndex request to a deposed leader, which it still believes to be the leader.
@@ -140,7 +141,7 @@ fn deposed_leader_gives_no_read_index_to_remaining_follower() {
     cluster.put(new, S1, b"a", b"new");
     assert!(cluster.leads(old, S1), "the old leader should not know yet that it was deposed");
     let answer = cluster.request(follower, get(S1, b"a", LOCAL));
-    assert!(matches!(answer, Answer::Refused(Refusal::NotLeader { .. })), "{answer:?}");
+    assert_matches!(answer, Answer::Refused(Refusal::NotLeader { .. }));
 }
 
 #[test]
@@ -238,7 +239,7 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     let alone = others(leader)[0];
     cluster.isolated.insert(alone);
     let began = cluster.now;
-    assert!(matches!(cluster.request(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_))));
+    assert_matches!(cluster.request(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_)));
     assert_eq!(cluster.now, began, "a fresh follower should respond immediately");
     cluster.run(150);
     let answer = cluster.request(alone, get(S1, b"a", stale(200)));
@@ -246,7 +247,7 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     let since_cut = Duration::from_nanos(cluster.now - began);
     let most = since_cut + Duration::from_millis(100);
     assert!(since_cut <= age && age <= most, "{age:?} old, cut off for {since_cut:?}");
-    assert!(matches!(cluster.request(alone, get(S1, b"a", Consistency::ANY_AGE)), Answer::Value(Some(_))));
+    assert_matches!(cluster.request(alone, get(S1, b"a", Consistency::ANY_AGE)), Answer::Value(Some(_)));
 }
 
 #[test]
@@ -290,5 +291,5 @@ fn core_heartbeats_of_quiescent_leader_do_not_prove_freshness() {
         "core heartbeats should keep the follower quiescent"
     );
     let answer = cluster.request(follower, get(S1, b"a", stale(100)));
-    assert!(matches!(answer, Answer::Refused(Refusal::TooStale { .. })), "{answer:?}");
+    assert_matches!(answer, Answer::Refused(Refusal::TooStale { .. }));
 }

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: what fails here is a failed test")]
 
+use std::assert_matches;
+
 use crate::S1;
 use crate::allocator::HELD;
 use crate::cluster::{Cluster, MS, value_of};
@@ -211,7 +213,7 @@ fn session_tables_of_one_core_share_a_budget() {
     assert!(request_all(&mut cluster, &short_lived(300)).iter().all(is_done));
     let elsewhere = [addition(ShardId(2), 1, 5000, 5000)];
     assert_eq!(request_all(&mut cluster, &elsewhere), [BUSY]);
-    assert!(matches!(cluster.put(0, S1, b"b", b"plain"), Answer::Written { .. }));
+    assert_matches!(cluster.put(0, S1, b"b", b"plain"), Answer::Written { .. });
     assert!(
         is_done(&request_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]),
         "a write that frees an earlier result is admitted"

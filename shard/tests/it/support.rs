@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "scenarios are tests, also where a planted bug runs them")]
 
+use std::assert_matches;
+
 use crate::S1;
 use crate::cluster::{Cluster, MS, addr, get, value_of, write};
 use floe_raft::{Raft, Term};
@@ -96,7 +98,7 @@ fn write_takes_two_leader_steps_and_one_step_per_follower() {
     let turns = |cluster: &Cluster| nodes.map(|node| cluster.nodes[node].replica_turns);
     let before = turns(&cluster);
     for _ in 0..5 {
-        assert!(matches!(cluster.put(nodes[0], S1, b"a", b"1"), Answer::Written { .. }));
+        assert_matches!(cluster.put(nodes[0], S1, b"a", b"1"), Answer::Written { .. });
     }
     assert_eq!(turns(&cluster), [before[0] + 10, before[1] + 5, before[2] + 5]);
 }
@@ -107,7 +109,7 @@ fn write_takes_four_messages_and_commit_index_is_sent_lazily() {
     let messages = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.group_messages_sent).sum::<u64>();
     let before = messages(&cluster);
     for _ in 0..10 {
-        assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));
+        assert_matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. });
     }
     cluster.run(5);
     assert_eq!(messages(&cluster) - before, 40);
@@ -199,7 +201,7 @@ fn large_entry_causes_no_election_and_does_not_slow_later_failover() {
     for step in [1, 2] {
         cluster.nodes[(leader + step) % 3].busy_until = cluster.now + 700 * MS;
     }
-    assert!(matches!(cluster.put(leader, S1, b"\0", b"1"), Answer::Written { .. }));
+    assert_matches!(cluster.put(leader, S1, b"\0", b"1"), Answer::Written { .. });
     await_idle(&mut cluster);
     assert_eq!(terms(&cluster), before);
     cluster.isolated.insert(leader);

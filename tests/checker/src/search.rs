@@ -493,6 +493,8 @@ impl<'a> Search<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::linearizability::check;
     use Action::{Cas, CasFailed, Read, Write};
@@ -510,7 +512,7 @@ mod tests {
         let deletes = (0..20).map(|number| op(2, 150 + number, Write(None)));
         let last = [op(180, 181, Write(Some(50))), op(182, 183, Read(None))];
         let history: Vec<_> = unseen.chain(deletes).chain(last).collect();
-        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
+        assert_matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. });
     }
 
     #[test]
@@ -519,7 +521,7 @@ mod tests {
         let failed = (0..40).map(|value| op(2, 3, CasFailed { expected: Some(value) }));
         let last = [op(4, 5, Write(Some(50))), op(6, 7, Read(None))];
         let history: Vec<_> = writes.chain(failed).chain(last).collect();
-        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
+        assert_matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. });
     }
 
     #[test]
@@ -557,6 +559,6 @@ mod tests {
         }
         history.push(op(290, 291, Write(Some(24))));
         history.push(op(300, 301, Read(None)));
-        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
+        assert_matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. });
     }
 }

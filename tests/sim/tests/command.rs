@@ -1,5 +1,6 @@
 //! Tests of the `sim` command as users and CI jobs run it: the summary, hashes, replay and shrinking.
 
+use std::assert_matches;
 use std::process::Command;
 
 /// Runs `sim`, and returns its exit status and standard output.
@@ -33,8 +34,9 @@ fn seed_has_the_same_hash_in_every_process() {
     assert_eq!(status, Some(0), "{text}");
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
-    assert!(
-        matches!(lines[..], [a, b] if a.starts_with("7 ") && b.starts_with("8 ") && a[2..] != b[2..]),
+    assert_matches!(
+        lines[..],
+        [a, b] if a.starts_with("7 ") && b.starts_with("8 ") && a[2..] != b[2..],
         "{text}"
     );
     let (status, text) = sim(&["--seeds", "7..9", "--ops", "40", "--twice"]);

@@ -16,6 +16,7 @@ use floe_wal::WalSettings;
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use rkyv::util::AlignedVec;
 use std::any::Any;
+use std::assert_matches;
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -153,7 +154,7 @@ impl Trio {
                 .extend(effects.disk.drain(..).map(|(op, call)| Input::Disk { op, result: complete(call) }));
         }
         for (_, reply) in effects.answers.drain(..) {
-            assert!(matches!(reply, Reply::Written { .. }), "{reply:?}");
+            assert_matches!(reply, Reply::Written { .. });
             self.counts.acknowledged_puts += 1;
         }
         for (to, frame) in Vec::from_iter(effects.urgent_sends.drain(..).chain(effects.sends.drain(..))) {

@@ -26,6 +26,7 @@ use floe::{
     Transaction, WriteBatch, WriteError,
 };
 use floe_checker::random::Random;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
@@ -319,9 +320,7 @@ fn snapshot_is_stable_through_writes_and_splits_and_rejects_outside_keys() {
             [snapshot.get_blocking("z"), snapshot.get_blocking("c")].map(|value| value.unwrap().is_some()),
             [true, false]
         );
-        assert!(
-            matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"))
-        );
+        assert_matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"));
         let held = || cluster.engines().map(|engine| engine.metrics().snapshots_held).sum::<u64>();
         await_that("the snapshot is counted", || held() > 0);
         drop(snapshot);
@@ -344,5 +343,5 @@ fn custom_state_machine_rejects_transactions() {
         .open()
         .unwrap();
     let refused = engine.client().write_across_blocking(WriteBatch::new().put("a", ""));
-    assert!(matches!(&refused, Err(WriteError::Refused(why)) if why.contains("transactions")), "{refused:?}");
+    assert_matches!(&refused, Err(WriteError::Refused(why)) if why.contains("transactions"));
 }

@@ -12,6 +12,7 @@ mod zones;
 use super::*;
 use crate::boot_record::{self, BootRecord, BootstrapStage, Founding};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: u64 = 1_000_000_000;
@@ -461,10 +462,11 @@ fn no_op_change_still_invalidates_delayed_older_changes() {
         cluster.placement_driver.answer(0, &MetaRequest::ChangeAt(seen, change), &mut cluster.registry)
     };
     assert_eq!(request_change(None, Change::Admit(2)).ok(), seen.map(MetaReply::Version));
-    assert!(matches!(request_change(seen, Change::Admit(2)), Ok(MetaReply::Changed(_))));
-    assert!(matches!(request_change(seen, Change::Drain(2)), Ok(MetaReply::Version(_))));
-    assert!(
-        matches!(request_change(seen, Change::Admit(2)), Ok(MetaReply::Changed(_))),
+    assert_matches!(request_change(seen, Change::Admit(2)), Ok(MetaReply::Changed(_)));
+    assert_matches!(request_change(seen, Change::Drain(2)), Ok(MetaReply::Version(_)));
+    assert_matches!(
+        request_change(seen, Change::Admit(2)),
+        Ok(MetaReply::Changed(_)),
         "a duplicate succeeds, because its change is in effect"
     );
     assert_eq!(cluster.registry.nodes[1].state, MemberState::Active);

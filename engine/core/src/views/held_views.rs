@@ -213,6 +213,8 @@ impl ViewTable {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use floe_shard::{KeyRange, MemoryStore, StateMachine};
 
@@ -285,6 +287,6 @@ mod tests {
             before.read(1, ViewId { node: NodeId(4), ..view }, &query),
             Reply::Refused(Refusal::ViewGone)
         );
-        assert!(matches!(before.read(1, view, &query), Reply::Rows { .. }));
+        assert_matches!(before.read(1, view, &query), Reply::Rows { .. });
     }
 }

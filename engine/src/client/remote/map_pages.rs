@@ -75,6 +75,8 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Lin
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use floe_shard::{KeyRange, NodeId, pre_split};
 
@@ -105,6 +107,6 @@ mod tests {
 
     #[test]
     fn map_listing_fails_if_pages_never_line_up() {
-        assert!(matches!(list(|page| ["b d f", "a"][page % 2]), Err(LinkError::MapUnstable)));
+        assert_matches!(list(|page| ["b d f", "a"][page % 2]), Err(LinkError::MapUnstable));
     }
 }

@@ -7,6 +7,7 @@ use crate::{Client, Config, Engine, ScanOptions, WriteBatch, WriteError};
 use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info};
 use floe_core::protocol::control::listing::PAGE_BYTES;
 use floe_shard::{Epoch, KEY_BYTES_MAX, NodeId, ShardId};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -175,7 +176,7 @@ fn older_client_gets_the_whole_map_or_is_told_to_upgrade_if_it_is_too_large() {
         assert!(connect(&large, protocol).unwrap_err().ends_with("upgrade the client"));
     }
     let kept = ask(&large, whole.version);
-    assert!(matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty()), "a client that has a map keeps it");
+    assert_matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty(), "a client that has a map keeps it");
 }
 
 #[test]

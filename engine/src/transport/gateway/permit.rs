@@ -313,6 +313,8 @@ fn quoted(key: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use floe_shard::{Descriptor, pre_split};
 
@@ -343,10 +345,10 @@ mod tests {
             assert_eq!(check(&shard), Err(Refusal::NotLeader { leader: None }));
             assert!(table.take_refresh_request());
             table.learn([&shard]);
-            assert!(matches!(
+            assert_matches!(
                 (check(&shard), is_allowed),
                 (Ok(()), true) | (Err(Refusal::Denied { .. }), false)
-            ));
+            );
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Corruption: acknowledged records are never lost without an error, and corrupt bytes are never applied.
 
+use std::assert_matches;
+
 use super::crash::{DIR, Node, STORE, config, recover};
 use super::disk::{Disk, Rng};
 use super::model::{Model, append, entries, random_record, state};
@@ -133,7 +135,7 @@ fn recovery_repairs_one_lost_header_copy_and_reports_two() {
                 assert_ne!(Model::of(&recovered), expected);
             }
             Ok(recovered) => assert_eq!(Model::of(&recovered), expected),
-            Err(error) => assert!(matches!(error, RecoveryError::Corruption { .. }), "{path}: {error}"),
+            Err(error) => assert_matches!(error, RecoveryError::Corruption { .. }, "{path}: {error}"),
         }
     }
 }
@@ -194,8 +196,9 @@ fn recovery_uses_in_flight_limit_recorded_in_frames_to_detect_corruption() {
     // Recovery uses the K that is recorded in the frames, which is 1 here.
     let (mut node, written) = log_with_lost_frames(&[2], 1);
     let error = recover(&mut node.disk).expect_err("K was 1 when it was written");
-    assert!(
-        matches!(error, RecoveryError::Corruption { seq, .. } if seq == written[written.len() - 2].header.seq)
+    assert_matches!(
+        error,
+        RecoveryError::Corruption { seq, .. } if seq == written[written.len() - 2].header.seq
     );
 }
 
@@ -209,7 +212,7 @@ fn bad_last_frame_is_corruption_once_next_boot_has_recorded_the_end() {
     node.settle();
     let (_, recovered) = recover_with_flipped_bit(&node.disk, &last.path, last.offset as usize + 80);
     let error = recovered.expect_err("the next boot has stated the end");
-    assert!(matches!(error, RecoveryError::Corruption { seq, .. } if seq == last.header.seq), "{error}");
+    assert_matches!(error, RecoveryError::Corruption { seq, .. } if seq == last.header.seq, "{error}");
     assert!(error.to_string().contains(&last.path), "{error}");
 }
 
@@ -261,7 +264,7 @@ fn recovery_rejects_segment_of_another_data_directory() {
     header.store_uuid += 1;
     header.encode(0, &mut disk.bytes(&path)[..BLOCK]);
     let error = recover(&mut disk).expect_err("another store");
-    assert!(matches!(&error, RecoveryError::WrongStore { file, .. } if **file == *path), "{error}");
+    assert_matches!(&error, RecoveryError::WrongStore { file, .. } if **file == *path, "{error}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Crashes: recovery must find every acknowledged record, followed by a prefix of the unacknowledged ones.
 
+use std::assert_matches;
+
 use super::disk::{Disk, Pending, Rng, queue_calls};
 use super::model::{Model, append, entries, random_record, state};
 use crate::disk::{DiskCall, DiskErrorKind};
@@ -333,7 +335,7 @@ fn recovery_finds_same_state_after_an_attempt_failed_with_io_error() {
     let expected = Model::of(&recover(&mut clean).expect("the log is intact"));
     for at in calls + 1..=clean.calls {
         let mut disk = Disk { fail: Some((at, DiskErrorKind::Io)), ..disk.clone() };
-        assert!(matches!(recover(&mut disk), Err(RecoveryError::Disk(_))), "call {at}");
+        assert_matches!(recover(&mut disk), Err(RecoveryError::Disk(_)), "call {at}");
         disk.fail = None;
         assert_eq!(Model::of(&recover(&mut disk).expect("the failure was transient")), expected);
     }

@@ -1,5 +1,7 @@
 //! The read-only survey of a WAL reports all corruption, and nothing else.
 
+use std::assert_matches;
+
 use super::corruption::{StoredFrame, frames, small_log};
 use super::crash::{DIR, Node, STORE, config};
 use super::disk::Disk;
@@ -10,7 +12,7 @@ use crate::{Record, Survey, survey};
 /// Surveys the disk, and checks that the survey writes nothing.
 fn run_survey(disk: &mut Disk) -> Survey {
     let only_reads = |call: &DiskCall| {
-        assert!(matches!(call, DiskCall::List { .. } | DiskCall::Read { .. }), "{call:?} changes something");
+        assert_matches!(call, DiskCall::List { .. } | DiskCall::Read { .. }, "{call:?} changes something");
         disk.execute(call, &[])
     };
     survey(&DIR.into(), 1, STORE, &mut { only_reads }).expect("a directory in memory can be listed")

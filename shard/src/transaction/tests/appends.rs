@@ -1,5 +1,7 @@
 //! Versionstamped keys.
 
+use std::assert_matches;
+
 use super::claims::ticket;
 use super::*;
 
@@ -94,5 +96,5 @@ fn version_6_append_neither_waits_for_consumer_nor_invalidates_its_scan() {
 #[test]
 fn prepare_with_append_is_rejected() {
     let answer = Leader::new().call(prepare(1, append_part("q")));
-    assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
+    assert_matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. })));
 }

@@ -1,5 +1,7 @@
 //! The operations of a shard that backups and restores rely on.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -33,6 +35,6 @@ fn raise_versions_never_lowers_them_and_rejects_overflow() {
         assert_eq!(leader.replies.pop(), reply);
     }
     let refused = leader.request_leader(LeaderRequest::RaiseVersions(u64::MAX));
-    assert!(matches!(refused, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{refused:?}");
+    assert_matches!(refused, Some(Answer::Refused(Refusal::BadCommand { .. })));
     assert_eq!(leader.call(put("a", "")), Some(Answer::Written { version: 1001 }));
 }

@@ -1,5 +1,7 @@
 //! Claims (places in the queue for a key), the ages of rows, and ranges that the leader validates.
 
+use std::assert_matches;
+
 use super::*;
 
 pub(super) fn ticket(number: u64) -> Ticket {
@@ -48,10 +50,7 @@ fn queue_consumers_wait_for_lower_tickets_while_producers_proceed() {
     leader.send(LeaderRequest::Leave(ticket(3)));
     let delete = encode(WriteBatch::new().delete("a"), 1).unwrap();
     let next = leader.send(LeaderRequest::Propose(ticket(5), delete));
-    assert!(
-        matches!(&next, Some(LeaderReply::Pages(found)) if found.pages[0].rows[0].0 == "b".into()),
-        "{next:?}"
-    );
+    assert_matches!(&next, Some(LeaderReply::Pages(found)) if found.pages[0].rows[0].0 == "b".into());
 }
 
 #[test]

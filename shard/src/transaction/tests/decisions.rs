@@ -1,5 +1,7 @@
 //! Reads from decided parts, deferred cleanups, and the notes of views.
 
+use std::assert_matches;
+
 use super::*;
 
 const MS: Nanos = 1_000_000;
@@ -82,7 +84,7 @@ fn deferred_cleanup_is_rejected_when_range_epoch_changes() {
     leader.call(prepare(1, put_part("a", 2)));
     let resolved = leader.clean_up(resolve(1, true));
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert!(matches!(leader.answer(resolved), Some(Answer::Refused(Refusal::WrongEpoch { .. }))));
+    assert_matches!(leader.answer(resolved), Some(Answer::Refused(Refusal::WrongEpoch { .. })));
 }
 
 #[test]

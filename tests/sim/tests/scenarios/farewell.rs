@@ -23,6 +23,7 @@ use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::{Disk, DiskProfile};
 use floe_sim::world::network::receive_any;
 use floe_wal::WalSettings;
+use std::assert_matches;
 use std::sync::Arc;
 
 const SHARD: ShardId = ShardId(1);
@@ -203,8 +204,9 @@ fn stopping_core_sends_farewell_after_its_last_response_and_awaits_the_reply() {
         let mut core = stopping_core(version);
         core.disk.profile.stuck = false;
         let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
-        assert!(
-            matches!(sent_to_peer[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }),
+        assert_matches!(
+            sent_to_peer[0],
+            PeerMessage::Answer { id: 7, answer: Answer::Written { .. } },
             "{sent_to_peer:?}"
         );
         assert_eq!(sent_to_peer[1..], [farewell()]);

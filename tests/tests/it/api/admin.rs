@@ -1,5 +1,7 @@
 //! Tests `Client::admin`.
 
+use std::assert_matches;
+
 use super::clients;
 use crate::fixture::{await_cluster, block_on, start_cluster};
 use floe::{ClusterError, NodeId, NodeState, RangePin, SettingSource, ShardId};
@@ -13,7 +15,7 @@ fn admin_can_split_pin_move_and_drain() -> Result<(), floe::Error> {
     await_cluster(&client, |status| status.moves.is_empty() && status.node(3).unwrap().replicas > 0);
     block_on(admin.split("m"))?;
     admin.pin(RangePin::prefix("t/").no_split()).wait()?;
-    assert!(matches!(admin.split_blocking("t/5"), Err(ClusterError::Refused(_))));
+    assert_matches!(admin.split_blocking("t/5"), Err(ClusterError::Refused(_)));
     admin.unpin("t/").wait()?;
     admin.split_all_blocking(&["t/5", "x"])?;
     assert!(["m", "t/5", "x"].iter().all(|key| admin.shards().iter().any(|(_, range)| range.start == key)));
@@ -41,12 +43,9 @@ fn admin_tune_changes_only_the_given_node() {
             );
             assert_eq!(admin.tune_blocking(NodeId(node), &[]), Ok(settings));
             let refused = admin.tune_blocking(NodeId(node), &[("shards", "9")]);
-            assert!(
-                matches!(&refused, Err(ClusterError::Refused(why)) if why.contains("shards")),
-                "{refused:?}"
-            );
+            assert_matches!(&refused, Err(ClusterError::Refused(why)) if why.contains("shards"));
         }
-        assert!(matches!(admin.tune_blocking(NodeId(9), &[]), Err(ClusterError::Refused(_))));
+        assert_matches!(admin.tune_blocking(NodeId(9), &[]), Err(ClusterError::Refused(_)));
     }
     cluster.stop(3);
     assert!(cluster.client(1).admin().tune_blocking(NodeId(3), &[]).unwrap_err().is_retryable());

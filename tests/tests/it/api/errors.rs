@@ -6,6 +6,7 @@ use floe::{
     BusyReason, Client, ClusterError, Error, NodeId, ReadError, ShardId, TransferError, UnknownReason,
     WriteBatch, WriteError,
 };
+use std::assert_matches;
 use std::time::Duration;
 
 fn retry<T>(mut call: impl FnMut() -> Result<T, floe::Error>) -> Result<T, floe::Error> {
@@ -41,7 +42,7 @@ fn written_turns_failed_condition_into_final_error() {
     let version = lock(&embedded).unwrap();
     assert_eq!(remote.get_versioned_blocking("lock").unwrap().unwrap().version, version);
     let error = lock(&remote).unwrap_err();
-    assert!(matches!(error, Error::ConditionFailed(failed) if failed.condition == 1), "{error:?}");
+    assert_matches!(error, Error::ConditionFailed(failed) if failed.condition == 1);
     assert!(error.is_surely_not_done() && !error.is_retryable());
     assert_eq!(error.to_string(), "condition 1 didn't hold, so nothing was written");
 }

@@ -7,6 +7,7 @@ use floe::{
     BATCH_BYTES_MAX, Client, ClusterError, CommandError, KEY_BYTES_MAX, NodeId, ReadError, WriteBatch,
     WriteError,
 };
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -130,8 +131,8 @@ fn scans_get_many_range_deletes_and_tune_enforce_tls_role() {
     let shop = connect("shop", Some("read:a/,write:b/"));
     assert_eq!(shop.scan_prefix("b/").keys_only().into_iter().map(Result::unwrap).count(), 2);
     let scanned = Vec::from_iter(shop.scan_range("b/"..).keys_only());
-    assert!(matches!(scanned[..], [Err(ReadError::Denied(_))]), "{scanned:?}");
-    assert!(matches!(shop.get_many_blocking(["a/1", "c/1"]), Err(ReadError::Denied(_))));
+    assert_matches!(scanned[..], [Err(ReadError::Denied(_))], "{scanned:?}");
+    assert_matches!(shop.get_many_blocking(["a/1", "c/1"]), Err(ReadError::Denied(_)));
     let denied = shop.delete_prefix_blocking("a/").unwrap_err();
     assert!(
         matches!(denied.cause, WriteError::Denied(_))
@@ -143,7 +144,7 @@ fn scans_get_many_range_deletes_and_tune_enforce_tls_role() {
     assert_eq!(all_keys(&cluster.client(1)), ["a/1", "c/1"]);
 
     let tune = |client: Client| client.admin().tune_blocking(NodeId(1), &[("leases", "false")]);
-    assert!(matches!(tune(shop), Err(ClusterError::Denied(_))));
+    assert_matches!(tune(shop), Err(ClusterError::Denied(_)));
     assert!(cluster.engine(1).settings().config.leases);
     tune(connect("operator", Some("admin"))).unwrap();
     assert!(!cluster.engine(1).settings().config.leases);

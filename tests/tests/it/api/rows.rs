@@ -3,6 +3,7 @@
 use super::{clients, fill, fill_numbered, numbered};
 use crate::fixture::{block_on, start_cluster};
 use floe::{Bytes, KEY_BYTES_MAX, KeyRange, ReadError, Row, Scan, ScanOptions};
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::ops::RangeBounds;
@@ -112,7 +113,7 @@ fn paged_scan_reads_one_view_and_ends_after_an_error() {
     let rest = Vec::from_iter(rows);
     assert!((60..100).contains(&rest.len()), "a page has up to 100 rows of 12 bytes, not {}", rest.len());
     assert_eq!(rest.last(), Some(&Err(ReadError::SnapshotGone)));
-    assert!(matches!(streamed(embedded.scan_range(..))[..], [Err(ReadError::Unavailable(_))]));
+    assert_matches!(streamed(embedded.scan_range(..))[..], [Err(ReadError::Unavailable(_))]);
 }
 
 #[test]

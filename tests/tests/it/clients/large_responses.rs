@@ -8,6 +8,7 @@ use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
 use floe_core::views::held_views::VIEWS_MAX;
 use floe_shard::{Answer, PeerBatch, PeerMessage, Request};
+use std::assert_matches;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -185,7 +186,7 @@ fn large_requests_forwarded_to_leader_are_not_dropped() {
     let query = vec![7; 4 << 20];
     for client in [1, 2].map(|node| cluster.client(node)) {
         for outcome in all_at_once((0..100).map(|_| client.query("key", &query))) {
-            assert!(matches!(outcome, Err(ReadError::Refused(_) | ReadError::Busy(_))), "{outcome:?}");
+            assert_matches!(outcome, Err(ReadError::Refused(_) | ReadError::Busy(_)));
         }
     }
     assert_eq!(frames_dropped(&cluster), 0);

@@ -4,6 +4,7 @@ use crate::clients::remote::cluster;
 use crate::fixture::{GUARD, address, await_that, temp_dir};
 use floe::remote::ask_notice;
 use floe::{Engine, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 /// This is shorter than the default timeout, so a call that returns within it did not wait for its deadline.
@@ -36,7 +37,7 @@ fn impossible_requests_fail_at_once_with_their_cause() {
             assert!(begun.elapsed() < AT_ONCE, "the rejection must not wait for the deadline: {why}");
         }
         let refused = client.transfer_leadership_blocking(ShardId(1), NodeId(4)).unwrap_err();
-        assert!(matches!(refused, TransferError::Refused(_)), "{refused}");
+        assert_matches!(refused, TransferError::Refused(_), "{refused}");
     }
 }
 

@@ -9,6 +9,7 @@ use floe::{
     Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
 use floe_core::protocol::codec::{Info, encode_info};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
@@ -68,7 +69,7 @@ fn remote_client_behaves_like_embedded_client() {
     let big = vec![7; 3 << 20];
     client.put_blocking("big", &big).unwrap();
     assert_eq!(client.get_blocking("big").unwrap().as_deref(), Some(&big[..]));
-    assert!(matches!(client.put_blocking("", "no key"), Err(WriteError::Invalid(_))));
+    assert_matches!(client.put_blocking("", "no key"), Err(WriteError::Invalid(_)));
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn remote_client_survives_rolling_restarts() {
         for key in keys(16) {
             // A write that was in flight to a stopped node has an unknown outcome. These writes are safe to repeat.
             while let Err(error) = client.put_blocking(&key, [round]) {
-                assert!(matches!(error, WriteError::OutcomeUnknown(_)), "{error}");
+                assert_matches!(error, WriteError::OutcomeUnknown(_), "{error}");
             }
             assert_eq!(client.get_blocking(&key).unwrap().as_deref(), Some(&[round][..]));
         }
@@ -258,7 +259,7 @@ fn idle_clients_do_not_lock_out_administrators() {
     administrator.transfer_leadership_blocking(ShardId(1), NodeId(1)).unwrap();
     let client = administrator.with_timeout(Duration::from_millis(300));
     let error = client.put_blocking("k", "v").unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("too many clients")), "{error}");
+    assert_matches!(&error, WriteError::Unavailable(why) if why.contains("too many clients"), "{error}");
     drop(held);
     while let Err(error) = client.put_blocking("k", "v") {
         assert!(Instant::now() < until, "a slot is free now: {error}");

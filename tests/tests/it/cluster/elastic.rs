@@ -5,6 +5,7 @@ use crate::fixture::{
     verify_and_overwrite,
 };
 use floe::{Balance, ClusterError, Config, Engine, NodeId, NodeState, ShardId, Store};
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -91,7 +92,7 @@ fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
         (moved(2, 1, 1), "node 1 has a replica"),
         (moved(2, 1, 2), "node 2 doesn't exist"),
     ] {
-        assert!(matches!(&result, Err(ClusterError::Refused(why)) if why.contains(reason)), "{result:?}");
+        assert_matches!(&result, Err(ClusterError::Refused(why)) if why.contains(reason));
     }
     assert!(
         open_error(Config { store: Store::Memory, ..joining(dir, "memory", at) }).contains("state machine")

@@ -6,6 +6,7 @@ use crate::fixture::{
 };
 use floe::remote::{ask_map, ask_notice, ask_status};
 use floe::{Client, ConnectError, NodeState, ScanOptions};
+use std::assert_matches;
 use std::fs::{self};
 use std::net::TcpListener;
 use std::path::Path;
@@ -145,7 +146,7 @@ fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
         "rows were written to the other cluster"
     );
     let split = Client::connect(&a[1..]).err();
-    assert!(matches!(split, Some(ConnectError::SeveralClusters(_))), "{split:?}");
+    assert_matches!(split, Some(ConnectError::SeveralClusters(_)));
 
     let status = run_line(&format!("{},{},{}", a[2], a[0], a[1]), "status");
     let output = String::from_utf8_lossy(&status.stdout);

@@ -2,6 +2,7 @@
 
 use crate::fixture::{GUARD, Processes, eventually, holds, put_pipelined, temp_dir};
 use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
@@ -20,7 +21,7 @@ fn row(at: u64) -> String {
 
 fn assert_written(call: Call<WriteOutcome, WriteError>) {
     let outcome = call.wait().unwrap();
-    assert!(matches!(outcome, WriteOutcome::Written { .. }), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Written { .. });
 }
 
 /// Each write has one condition on a key that does not exist, and one on a row that may be in the middle of a flush.

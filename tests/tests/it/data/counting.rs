@@ -1,5 +1,7 @@
 //! Tests counters, and how a `RoutedRequest` handles the responses to an exactly-once write.
 
+use std::assert_matches;
+
 use crate::fixture::{small, temp_dir};
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
 use floe_core::op::{Op, Reply};
@@ -23,14 +25,14 @@ fn addition_sees_earlier_changes_in_batch_and_fails_like_a_condition() {
     for (key, amount) in [("text", 1), ("a", i64::MIN)] {
         let failed = write(batch().if_absent("z").add("b", 1).add(key, amount));
         assert_eq!((failed.outcome, failed.sums), (WriteOutcome::ConditionFailed { condition: 2 }, vec![]));
-        assert!(matches!(client.add_blocking(key, amount), Err(WriteError::Refused(_))));
+        assert_matches!(client.add_blocking(key, amount), Err(WriteError::Refused(_)));
     }
     let mut most = batch();
     for _ in 0..ADDITIONS_MAX {
         most.add("b", 1);
     }
-    assert!(matches!(client.exactly_once().write_blocking(&most), Ok(WriteOutcome::Written { .. })));
-    assert!(matches!(client.write_blocking(most.add("b", 1)), Err(WriteError::Invalid(_))));
+    assert_matches!(client.exactly_once().write_blocking(&most), Ok(WriteOutcome::Written { .. }));
+    assert_matches!(client.write_blocking(most.add("b", 1)), Err(WriteError::Invalid(_)));
     assert_eq!(client.get_blocking("b").unwrap().unwrap(), "1025");
 }
 

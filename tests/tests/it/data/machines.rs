@@ -12,6 +12,7 @@ use floe::{
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::{CommandHead, PeerBatch, PeerMessage, Request, Stamp};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -107,15 +108,12 @@ fn machine_errors_and_oversized_replies_fail_only_that_call() {
         assert_eq!(client.execute_blocking("a", "a 8192").unwrap().reply.len(), 8192);
         for command in ["a 8193", "a 30000000"] {
             let error = client.execute_blocking("a", command).unwrap_err();
-            assert!(matches!(error, WriteError::ReplyTooLong { .. }), "{error}");
+            assert_matches!(error, WriteError::ReplyTooLong { .. }, "{error}");
             assert!(!error.is_surely_not_done() && !error.is_retryable());
         }
         assert_eq!(client.query_blocking("a", VALUE_BYTES_MAX.to_string()).unwrap().len(), VALUE_BYTES_MAX);
         assert!(is_refused(client.query_blocking("a", "30000000").unwrap_err(), "over the limit"));
-        assert!(matches!(
-            client.query_blocking("a", vec![0; VALUE_BYTES_MAX + 1]),
-            Err(ReadError::Invalid(_))
-        ));
+        assert_matches!(client.query_blocking("a", vec![0; VALUE_BYTES_MAX + 1]), Err(ReadError::Invalid(_)));
     }
     assert_eq!(engine.client().query_blocking("a", "").unwrap(), "9");
 }
@@ -165,7 +163,7 @@ fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
         let engine = open();
         assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
         let first = send_duplicate(&engine);
-        assert!(matches!(&first, Answer::Value(Some(reply)) if reply.value == "1"), "{first:?}");
+        assert_matches!(&first, Answer::Value(Some(reply)) if reply.value == "1");
         assert_eq!(add(&engine.client(), "once"), "2");
         assert_eq!(send_duplicate(&engine), first);
         fill_log(&engine.client(), "b", 20);

@@ -3,6 +3,7 @@
 use crate::fixture::{GUARD, core_requests, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{Client, Consistency, Engine, NodeId, ReadError, ScanOptions, ShardId, WriteBatch};
+use std::assert_matches;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -134,7 +135,7 @@ fn scan_on_callers_thread_yields_to_executor_between_pages() {
         let mut next = pin!(pages.next());
         assert!(next.as_mut().poll(&mut context).is_pending(), "the scan must yield before each page");
         assert_eq!(woken.0.load(Ordering::Relaxed), page, "a scan that yields must wake itself");
-        assert!(matches!(next.poll(&mut context), Poll::Ready(Some(Ok(rows))) if rows.len() == 2));
+        assert_matches!(next.poll(&mut context), Poll::Ready(Some(Ok(rows))) if rows.len() == 2);
     }
     assert_eq!(core_request_count(), before, "no request may reach a core");
 }

@@ -4,6 +4,7 @@ use crate::fixture::*;
 use floe::watch::{Change, Cursor, Event, WatchIter};
 use floe::{Bytes, Client, KeyRange, NodeId, ReadError, WriteBatch};
 use floe_checker::random::Random;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::task::{Context, Waker};
@@ -157,8 +158,9 @@ fn stalled_watch_consumer_gets_gap_and_buffer_is_freed() {
         assert_eq!(next(&mut changes_only_events), Event::Gap { range: mirror.gaps[0].clone() });
         client.add_blocking("d", 5).and_then(|_| client.add_blocking("d", 2)).unwrap();
         for sum in ["5", "7"].map(|sum| Change::Put { key: "d".into(), value: sum.into() }) {
-            assert!(
-                matches!(next(&mut changes_only_events), Event::Changes { changes, .. } if changes == [sum])
+            assert_matches!(
+                next(&mut changes_only_events),
+                Event::Changes { changes, .. } if changes == [sum]
             );
         }
         client.admin().tune_blocking(NodeId(1), &[("watch.keep_for", "1s")]).unwrap();
@@ -180,7 +182,7 @@ fn parked_watchers_do_not_block_writes_and_all_get_the_event() {
         for mut stream in streams {
             let event =
                 std::iter::from_fn(|| block_on(stream.next())).find(|event| *event != Ok(Event::Progress));
-            assert!(matches!(event, Some(Ok(Event::Changes { version, .. })) if version == put), "{event:?}");
+            assert_matches!(event, Some(Ok(Event::Changes { version, .. })) if version == put);
         }
     }
 }
@@ -198,7 +200,7 @@ fn cursor_survives_restart_and_foreign_or_corrupt_cursor_is_rejected() {
         [(&other, "y", "another cluster"), (&cluster, "z", "another range"), (&cluster, "", "is empty")]
     {
         let all = Vec::from_iter(at.client(1).watch("b"..end).resume(text.parse().unwrap()));
-        assert!(matches!(&all[..], [Err(ReadError::Refused(message))] if message.contains(why)), "{all:?}");
+        assert_matches!(&all[..], [Err(ReadError::Refused(message))] if message.contains(why), "{all:?}");
     }
     assert!((0..text.len()).all(|at| [&text[..at], &text[at + 1..]].concat().parse::<Cursor>().is_err()));
 }

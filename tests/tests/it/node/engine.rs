@@ -13,6 +13,7 @@ use floe::{
 use floe_core::boot_record::BootRecord;
 use floe_core::protocol::codec::encode;
 use floe_shard::{Answer, PeerBatch, PeerMessage};
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
@@ -388,7 +389,7 @@ fn connect_as(dir: &Path, to: &str) -> TcpStream {
     let mut reply = [0; REPLY_LEN];
     socket.read_exact(&mut reply).unwrap();
     let reply = HelloReply::parse(&reply).unwrap();
-    assert!(matches!(reply, HelloReply::Accepted(_)), "{reply:?}");
+    assert_matches!(reply, HelloReply::Accepted(_));
     socket
 }
 
@@ -410,7 +411,7 @@ fn truncated_peer_frame_closes_only_its_connection() {
         socket.shutdown(Shutdown::Write).unwrap();
         let mut rest = Vec::new();
         let end = socket.read_to_end(&mut rest).map_err(|error| error.kind());
-        assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "cut at {cut}: still open, {end:?}");
+        assert_matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset), "cut at {cut}: still open, {end:?}");
         fastest = fastest.min(begun.elapsed());
     }
     let silent = 5 * Config::embedded("").election_timeout_max;
@@ -445,7 +446,7 @@ fn node_of_another_cluster_cannot_form_quorum() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let alone = cluster.client(1).with_timeout(Duration::from_millis(300)).put_blocking("k", "v");
-    assert!(matches!(alone, Err(WriteError::TimedOut)), "no quorum with a stranger: {alone:?}");
+    assert_matches!(alone, Err(WriteError::TimedOut), "no quorum with a stranger: {alone:?}");
     cluster.restart(2).unwrap();
     cluster.client(1).put_blocking("k", "v").unwrap();
     assert_eq!(cluster.client(2).get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
@@ -514,7 +515,7 @@ fn second_open_of_directory_fails_and_names_owning_process() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let second = Engine::open(small(Config::embedded(dir.path()))).err().unwrap();
-    assert!(matches!(&second, OpenError::Locked { .. }), "{second}");
+    assert_matches!(&second, OpenError::Locked { .. }, "{second}");
     assert!(second.to_string().contains(&format!("process {}", std::process::id())), "{second}");
     engine.client().put_blocking("k", "v").unwrap();
 }

@@ -30,6 +30,7 @@ use floe::{
     WriteBatch, WriteError,
 };
 use floe_tests::ports::free_ports;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -201,7 +202,7 @@ fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features(
         tx.put("absent/value", vec![0; value_bytes]);
         tx.mutate("absent/maximum", Mutation::Max("1".into()));
         let error = tx.commit_blocking().unwrap_err();
-        assert!(matches!(error, TransactError::Write(WriteError::Unavailable(_))), "{error:?}");
+        assert_matches!(error, TransactError::Write(WriteError::Unavailable(_)));
     }
     let mutate = |client: &Client| {
         client.write_blocking(WriteBatch::new().mutate("absent/key", Mutation::CompareAndDelete("".into())))

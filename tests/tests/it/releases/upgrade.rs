@@ -11,6 +11,7 @@ use crate::fixture::{
 use crate::tls::Ca;
 use floe::testing::Cluster;
 use floe::{Client, Consistency, ReadError, Tls, WriteBatch, WriteError};
+use std::assert_matches;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -106,7 +107,7 @@ fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
     administer(0);
     let across = |client: &Client| client.write_across_blocking(WriteBatch::new().add("1", 1).add("z", 1));
     for node in 1..=3_u8 {
-        assert!(matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_))));
+        assert_matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_)));
         assert!(client.with_timeout(GUARD / 20).enable_transactions().wait().is_err());
         cluster[node.into()].stop();
         cluster[node.into()].start();
@@ -140,13 +141,13 @@ fn request_unknown_to_older_node_fails_with_its_reason() {
         remote.put_blocking("a", "1").unwrap();
         let impatient = remote.with_timeout(Duration::from_secs(1));
         let read = impatient.query_blocking("a", "b");
-        assert!(matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why)), "{read:?}");
+        assert_matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why));
         if release == "FLOE_0_1" {
             let written = impatient.execute_blocking("a", "b");
-            assert!(matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why)), "{written:?}");
+            assert_matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why));
         } else {
             let forwarded = join_at(dir.path(), "2", &cluster[1].address).client().query_blocking("a", "b");
-            assert!(matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why)), "{forwarded:?}");
+            assert_matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why));
         }
     }
 }

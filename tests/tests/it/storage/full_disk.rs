@@ -8,6 +8,7 @@ use crate::node::engine::small;
 use floe::{BusyReason, Config, Engine, Member, NodeId, WriteBatch, WriteError};
 use floe_checker::random::Random;
 use floe_tests::ports::free_ports;
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -88,7 +89,7 @@ fn full_disk_rejects_writes_but_serves_reads_until_space_is_freed() {
         }
         other => Some(other),
     });
-    assert!(matches!(again, Some(Ok(_))), "{again:?}");
+    assert_matches!(again, Some(Ok(_)));
     engine.shutdown();
 }
 
@@ -295,7 +296,7 @@ fn overwrite_without_room(driver: &str) {
     thread::sleep(Duration::from_millis(500));
     assert!(resize("4g"));
     let second = second.wait();
-    assert!(matches!(second, Ok(_) | Err(WriteError::OutcomeUnknown(_) | WriteError::Busy(_))), "{second:?}");
+    assert_matches!(second, Ok(_) | Err(WriteError::OutcomeUnknown(_) | WriteError::Busy(_)));
     let until = Instant::now() + GUARD;
     while let Err(error) = client.put_blocking("third", "value") {
         assert!(matches!(error, WriteError::Busy(_)) && Instant::now() < until, "{error}");

@@ -8,6 +8,7 @@ use floe::machine::Machines;
 use floe::watch::Event;
 use floe::{Engine, KeyRange, Mutation, ReadError, ScanOptions, TransactError, WriteBatch, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ fn read_and_snapshot_all_cover_only_the_prefixes_of_their_role() {
     assert_eq!(read(&keys), Ok(vec![Some("".into()); keys.len()]));
     for keys in [&["staff/1"][..], &[&keys[..], &["staff/1"]].concat()] {
         let denied = read(keys);
-        assert!(matches!(denied, Err(TransactError::Read(ReadError::Denied(_)))), "{denied:?}");
+        assert_matches!(denied, Err(TransactError::Read(ReadError::Denied(_))));
     }
 
     let snapshot = client.snapshot_all_blocking(Duration::ZERO).unwrap();
@@ -59,7 +60,7 @@ fn read_and_snapshot_all_cover_only_the_prefixes_of_their_role() {
         tx.put(key, "");
         tx.commit_blocking()
     });
-    assert!(matches!(commits, [Ok(()), Err(TransactError::Write(WriteError::Denied(_)))]), "{commits:?}");
+    assert_matches!(commits, [Ok(()), Err(TransactError::Write(WriteError::Denied(_)))]);
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn prefix_role_can_look_up_shard_after_split() {
     engine.client().split_all_blocking(&["b/", "b0"]).unwrap();
     assert_eq!(writer.execute_blocking("b/1", "b/1").unwrap().reply, "1");
     assert_eq!(reader.query_blocking("b/1", "").unwrap(), "1");
-    assert!(matches!(stray.execute_blocking("a/1", "a/1"), Err(WriteError::Denied(_))));
+    assert_matches!(stray.execute_blocking("a/1", "a/1"), Err(WriteError::Denied(_)));
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn prefix_role_can_watch_only_its_prefix_and_cannot_set_ttl() {
     assert!(events.any(|event| event == Event::CaughtUp));
     client.put_blocking("shop/7", "").unwrap();
     assert!(events.any(|event| matches!(event, Event::Changes { .. })));
-    assert!(matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(ReadError::Denied(_)))));
+    assert_matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(ReadError::Denied(_))));
     let refused = client.admin().set_ttl_blocking("shop/".."shop0", Some(crate::fixture::GUARD)).unwrap_err();
     assert!(refused.to_string().contains("admin"), "{refused}");
 }
@@ -115,6 +116,6 @@ fn mutations_and_appends_need_write_access_to_all_possible_keys() {
     let client = connect(&engine, &ca.client("shop", Some("write:shop/")));
     let probe = client
         .write_blocking(WriteBatch::new().if_absent("staff/").mutate("shop/a", Mutation::Max("x".into())));
-    assert!(matches!(probe, Err(WriteError::Denied(_))), "{probe:?}");
+    assert_matches!(probe, Err(WriteError::Denied(_)));
     assert_eq!(engine.client().scan_blocking(ScanOptions::default()).unwrap().len(), 4);
 }

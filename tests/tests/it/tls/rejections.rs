@@ -11,6 +11,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use std::assert_matches;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -208,7 +209,7 @@ fn client_without_certificate_is_rejected() {
     let message = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
     assert!(message.contains("CertificateRequired"), "{message}");
     let mut with_one = target.dial(Some(&target.app));
-    assert!(matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloReply::Accepted(_))));
+    assert_matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloReply::Accepted(_)));
     assert_eq!(with_one.conn.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     target.assert_still_serves();
 }

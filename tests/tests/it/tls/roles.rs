@@ -20,6 +20,7 @@ use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, C
 use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
 use floe_shard::transaction::{Cleanup, TransactionStep};
 use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
@@ -45,8 +46,9 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
 
     let lacks = "client \"shop\" lacks `write` on key \"a/1\"; its role is `read:a/,write:b/`";
     assert_eq!(client.put_blocking("a/1", ""), Err(WriteError::Denied(lacks.into())));
-    assert!(
-        matches!(client.get_blocking("c/1"), Err(ReadError::Denied(why)) if why.contains("`read` on key \"c/1\""))
+    assert_matches!(
+        client.get_blocking("c/1"),
+        Err(ReadError::Denied(why)) if why.contains("`read` on key \"c/1\"")
     );
     assert_denied(client.exactly_once().add_blocking("c/1", 1), "`write` on key \"c/1\"");
     assert_denied(client.delete_blocking("a/1"), "`write` on key \"a/1\"");
@@ -106,8 +108,8 @@ fn cluster_and_node_changes_need_admin_role_on_all_keys() {
     assert!(connector.ask_notice(at, GUARD).is_ok() && connector.ask_tls(at, GUARD).unwrap().is_some());
 
     assert_denied(client.split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
-    assert!(matches!(client.set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_))));
-    assert!(matches!(client.transfer_leadership_blocking(shard, NodeId(1)), Err(TransferError::Denied(_))));
+    assert_matches!(client.set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_)));
+    assert_matches!(client.transfer_leadership_blocking(shard, NodeId(1)), Err(TransferError::Denied(_)));
     let changes = [
         client.drain(NodeId(1)),
         client.bar(NodeId(1)),
@@ -229,10 +231,7 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
         else {
             panic!("no reply")
         };
-        assert!(
-            matches!(replies[..], [TransactionMessage::Reply(1, Err(Failure::Refused(_)))]),
-            "{replies:?}"
-        );
+        assert_matches!(replies[..], [TransactionMessage::Reply(1, Err(Failure::Refused(_)))], "{replies:?}");
     }
 }
 

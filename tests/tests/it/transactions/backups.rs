@@ -4,6 +4,7 @@ use super::{all_rows, cluster, number};
 use crate::fixture::{GUARD, eventually, floe, holds, side_by_side, start_cluster, stdout_of_line, temp_dir};
 use floe::backup::{self, BackupError, Options, Progress};
 use floe::{Client, NodeId, RangePin, WriteBatch};
+use std::assert_matches;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
@@ -121,7 +122,7 @@ fn backup_fails_without_manifest_after_repeated_checkpoint_loss() {
         }
     });
     assert_eq!(losses, 5);
-    assert!(matches!(failed, Err(BackupError::CheckpointLost(NodeId(1)))), "{failed:?}");
+    assert_matches!(failed, Err(BackupError::CheckpointLost(NodeId(1))));
     assert!(!dir.path().join("manifest").exists());
 }
 
@@ -154,10 +155,7 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
         for (at, bit) in (0..8 * whole.len()).map(|bit| (bit / 8, bit % 8)) {
             set(at, whole[at] ^ 1 << bit);
             let refused = backup::restore(&target.client(1), &dir, &Options::default(), |_| {});
-            assert!(
-                matches!(&refused, Err(BackupError::Damaged { path: named, .. }) if *named == path),
-                "{refused:?}"
-            );
+            assert_matches!(&refused, Err(BackupError::Damaged { path: named, .. }) if *named == path);
             set(at, whole[at]);
         }
     }

@@ -9,6 +9,7 @@ use floe::{
     Client, CommandError, Conflict, ConflictReason, KeyRange, Mutation, NodeId, ScanOptions, TransactError,
     Transaction, WriteBatch, WriteError,
 };
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -192,7 +193,7 @@ fn if_absent_fails_commit_without_retry_if_key_exists() {
 
         let read_only = client.snapshot_blocking(&[KeyRange::all()]).unwrap().begin();
         read_only.if_absent("missing");
-        assert!(matches!(read_only.commit_blocking(), Err(TransactError::Write(WriteError::Refused(_)))));
+        assert_matches!(read_only.commit_blocking(), Err(TransactError::Write(WriteError::Refused(_))));
     }
 }
 
@@ -360,7 +361,7 @@ fn try_write_beyond_limit_fails_and_other_writes_still_commit() {
     let put = |at: usize, bytes| tx.try_put(format!("b{at:02}"), vec![0; bytes]);
     let last = (0..).take_while(|at| put(*at, 1 << 20).is_ok()).count();
     let value_bytes = tx.usage().bytes.remaining() - 32 - 3;
-    assert!(matches!(put(last, value_bytes + 1), Err(TransactError::TooLarge(_))));
+    assert_matches!(put(last, value_bytes + 1), Err(TransactError::TooLarge(_)));
     put(last, value_bytes).unwrap();
     let usage = tx.usage();
     assert!(usage.bytes.remaining() == 0 && usage.locked_part_bytes.used < 200_000, "{usage:?}");
@@ -375,10 +376,7 @@ fn rejected_try_append_leaves_transaction_unchanged() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let tx = client.begin();
-    assert!(matches!(
-        tx.try_append("a/", vec![0; floe::VALUE_BYTES_MAX + 1]),
-        Err(TransactError::TooLarge(_))
-    ));
+    assert_matches!(tx.try_append("a/", vec![0; floe::VALUE_BYTES_MAX + 1]), Err(TransactError::TooLarge(_)));
     let mut keys = vec![tx.try_append("h/", "").unwrap()];
     assert!(tx.try_append("a/", "").unwrap_err().to_string().contains("only one prefix"));
     keys.extend(std::iter::from_fn(|| tx.try_append("h/", "").ok()));

@@ -12,6 +12,7 @@ use floe::{
     BATCH_BYTES_MAX, Bytes, Client, CommandError, CommitOutcome, Engine, Mutation, ScanOptions,
     TransactError, Transaction, WriteBatch, WriteError, WriteOutcome,
 };
+use std::assert_matches;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
@@ -219,7 +220,7 @@ fn oversized_mutation_result_fails_whole_commit() {
         tx.put("a", "");
         tx.mutate("z", grow());
     });
-    assert!(matches!(&result, Err(TransactError::TooLarge(why)) if why.contains("key \"z\"")), "{result:?}");
+    assert_matches!(&result, Err(TransactError::TooLarge(why)) if why.contains("key \"z\""));
 
     let mut batch = WriteBatch::new();
     batch.if_absent("a").add("a", 1).mutate("z", grow());
@@ -229,7 +230,7 @@ fn oversized_mutation_result_fails_whole_commit() {
     assert_eq!(in_one_shard, Ok(WriteOutcome::ConditionFailed { condition: 1 }));
     assert_eq!(client.get_blocking("y"), Ok(None));
     let far = Mutation::AddI64 { offset: u32::MAX, amount: 1 };
-    assert!(matches!(client.begin().try_mutate("a", far), Err(TransactError::TooLarge(_))));
+    assert_matches!(client.begin().try_mutate("a", far), Err(TransactError::TooLarge(_)));
 }
 
 #[test]

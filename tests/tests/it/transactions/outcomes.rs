@@ -1,6 +1,8 @@
 //! Tests how a transaction ends. Its error reports `is_surely_not_done` only if nothing was written, and is final only
 //! if a retry would fail in the same way.
 
+use std::assert_matches;
+
 use super::cluster;
 use crate::api::clients;
 use crate::fixture::{GUARD, start_cluster};
@@ -73,14 +75,12 @@ fn failure_caused_by_outdated_read_is_reported_as_conflict() {
             client.delete_blocking("z/new").unwrap();
             client.put_blocking("head", "z/full").unwrap();
             let error = client.transact_blocking(|tx| attempt(&tx, false)).unwrap_err();
-            assert!(
-                matches!(
-                    error,
-                    TransactError::TooLarge(_)
-                        | TransactError::NotACounter(_)
-                        | TransactError::WrongVersion(_)
-                        | TransactError::AlreadyExists(_)
-                ),
+            assert_matches!(
+                error,
+                TransactError::TooLarge(_)
+                    | TransactError::NotACounter(_)
+                    | TransactError::WrongVersion(_)
+                    | TransactError::AlreadyExists(_),
                 "with valid reads, the failure is final: {error:?}"
             );
             let retried = client.transact_blocking(|tx| attempt(&tx, tx.previous_conflict().is_none()));

@@ -1,5 +1,7 @@
 //! Tests `Client::read`, which continues on snapshots after a conflict.
 
+use std::assert_matches;
+
 use super::{all_rows, beside_transfers, cluster, conflict_once, total};
 use crate::api::clients;
 use crate::fixture::{GUARD, await_that, block_on, start_cluster};
@@ -142,7 +144,7 @@ fn write_or_commit_inside_read_fails_the_call_in_any_attempt() {
                 write(&tx);
                 Ok(())
             });
-            assert!(matches!(result, Err(TransactError::Write(WriteError::Refused(_)))), "{result:?}");
+            assert_matches!(result, Err(TransactError::Write(WriteError::Refused(_))));
             assert_eq!(all_rows(&client), [("a".into(), "".into())]);
         }
     }

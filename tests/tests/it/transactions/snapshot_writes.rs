@@ -4,6 +4,7 @@ use super::{all_rows, cluster, number};
 use crate::api::clients;
 use crate::fixture::{GUARD, side_by_side};
 use floe::{Client, KeyRange, ReadError, ScanOptions, TransactError, Transaction, WriteBatch};
+use std::assert_matches;
 use std::time::Duration;
 
 const CONFLICT: Result<(), TransactError> = Err(TransactError::Conflict);
@@ -148,7 +149,7 @@ fn writes_and_conditions_may_leave_snapshot_but_reads_may_not() {
         let commits = [(); 2].map(|()| {
             let tx = snapshot.begin_read_write();
             assert_eq!(read_number(&tx, "a"), 1);
-            assert!(matches!(tx.get_blocking("z"), Err(TransactError::Read(ReadError::Refused(_)))));
+            assert_matches!(tx.get_blocking("z"), Err(TransactError::Read(ReadError::Refused(_))));
             tx.if_absent("z");
             tx.put("z", "");
             tx.commit_blocking()

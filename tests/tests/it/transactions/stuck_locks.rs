@@ -3,6 +3,7 @@
 use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
 use floe::remote::Connector;
 use floe::{Consistency, ReadError, RecoveryOptions, WriteBatch, WriteError};
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ fn stuck_lock_is_reported_by_status_and_metrics() {
     assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
     primary.signal("STOP");
     let impatient = connect().with_timeout(Duration::from_secs(1));
-    assert!(matches!(impatient.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
+    assert_matches!(impatient.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_)));
     assert!(impatient.put_blocking("a", "lost").is_err());
     assert_eq!(impatient.get_blocking("a"), Err(ReadError::TimedOut));
     assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));

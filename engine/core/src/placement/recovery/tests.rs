@@ -4,6 +4,8 @@
 //! A *laggard* is a surviving replica that is behind another survivor of its shard, for example because it has not
 //! applied a split.
 
+use std::assert_matches;
+
 use floe_shard::ownership::{Ownership, PendingAbsorb, PendingSplit, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, pre_split};
 
@@ -63,8 +65,9 @@ fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
 /// Passes the same surveys to a `Recoverer` twice, because it only acts on the second survey, and returns its orders.
 fn orders_for(surveys: &[Survey]) -> Vec<RecoveryOrder> {
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), 0);
-    assert!(
-        matches!(recoverer.next(surveys), Ok(RecoveryStep::Wait(_))),
+    assert_matches!(
+        recoverer.next(surveys),
+        Ok(RecoveryStep::Wait(_)),
         "a single survey must not lead to orders"
     );
     let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
@@ -112,7 +115,7 @@ fn frozen_shard_is_released_only_if_a_lost_shard_had_absorbed_it() {
 fn quorum_is_forced_only_after_old_leaders_lease_expires() {
     let idle = without_majority(sole_leader(1, ["", ""], 1, Service::Serving));
     assert_eq!(orders(vec![ReplicaReport { has_lease: true, ..idle.clone() }]), []);
-    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == 9));
+    assert_matches!(&orders(vec![idle])[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == 9);
 }
 
 #[test]
@@ -121,10 +124,7 @@ fn forced_quorum_drops_merge_entry_that_a_split_has_overwritten() {
     let left = ReplicaReport { absorbs, ..without_majority(sole_leader(1, ["", "m"], 2, Service::Serving)) };
     for (child_epoch, through) in [(3, 6), (5, 9)] {
         let orders = orders(vec![left.clone(), sole_leader(3, ["g", "m"], child_epoch, Service::Serving)]);
-        assert!(
-            matches!(&orders[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == through),
-            "{orders:?}"
-        );
+        assert_matches!(&orders[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == through);
     }
 }
 
@@ -220,7 +220,7 @@ fn rows_of_lagging_replica_are_rescued_before_any_quorum_is_forced() {
     });
     assert_eq!(orders_for(&surveys), [], "the new shard isn't durable yet");
     surveys[1].replicas[1].leads = true;
-    assert!(matches!(orders_for(&surveys)[..], [RecoveryOrder::ForceQuorum(_)]));
+    assert_matches!(orders_for(&surveys)[..], [RecoveryOrder::ForceQuorum(_)]);
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn release_reuses_version_floor_of_forced_quorum() {
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), WALL_NS);
     let mut next_plan = |survey: Survey| {
         let surveys = [survey];
-        assert!(matches!(recoverer.next(&surveys), Ok(RecoveryStep::Wait(_))));
+        assert_matches!(recoverer.next(&surveys), Ok(RecoveryStep::Wait(_)));
         let Ok(RecoveryStep::Store(plan)) = recoverer.next(&surveys) else {
             panic!("expected a plan with orders")
         };

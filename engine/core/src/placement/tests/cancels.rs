@@ -1,5 +1,7 @@
 //! Tests of orders that are cancelled or blocked.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Requests a change as a client does, at the current registry version. Returns the request, so that a test can
@@ -40,10 +42,10 @@ fn cancelled_move_is_undone_and_delayed_cancel_does_not_affect_next_move() {
     let status = cluster.run(5);
     assert_eq!((replicas(&status), status.is_settled), (vec![1, 1, 1, 0], true));
     order_move(&mut cluster);
-    assert!(matches!(
+    assert_matches!(
         cluster.placement_driver.answer(cluster.now, &cancel_request, &mut cluster.registry),
         Ok(MetaReply::Version(_))
-    ));
+    );
     assert!(cluster.change(Change::Cancel(1)).is_err(), "a cancel without a version is rejected");
     assert_eq!(replicas(&cluster.run(5)), [0, 1, 1, 1]);
 }

@@ -1,5 +1,7 @@
 //! Tests of merges that an operator requests.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -20,6 +22,6 @@ fn merge_request_waits_for_unreported_split_at_its_key() {
         assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::NotYet);
         cluster.run(3);
         assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::Shard(2));
-        assert!(matches!(submit(&mut cluster, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..)));
+        assert_matches!(submit(&mut cluster, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..));
     }
 }

@@ -13,6 +13,7 @@ use floe_shard::request::{
 };
 use floe_shard::{Epoch, NodeId, ShardId};
 use rkyv::util::AlignedVec;
+use std::assert_matches;
 use std::time::Duration;
 
 /// A generator of random message batches.
@@ -544,7 +545,7 @@ fn decoding_garbage_with_a_valid_checksum_never_panics() {
 fn header_with_an_oversized_body_length_is_rejected() {
     let mut header = [0; HEADER_LEN];
     write_header(&mut header, FrameKind::Batch as u8, u32::MAX - 7, u32::MAX - 7, 0);
-    assert!(matches!(parse_header(&header), Err(CodecError::TooLong(_))));
+    assert_matches!(parse_header(&header), Err(CodecError::TooLong(_)));
     write_header(&mut header, FrameKind::Batch as u8, 8, FRAME_BYTES_MAX as u32 - 16, 0);
     assert_eq!(parse_header(&header).unwrap().body_len(), FRAME_BYTES_MAX);
 }

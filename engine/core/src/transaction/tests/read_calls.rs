@@ -7,6 +7,7 @@ use crate::scan_options::ScanOptions;
 use crate::transaction::{ConflictReason, SnapshotCache, Transaction};
 use floe_shard::KeyRange;
 use parking_lot::Mutex;
+use std::assert_matches;
 use std::sync::Arc;
 
 /// Calls `read`. `body` also gets the cluster, and the number of its attempt from 0.
@@ -160,7 +161,7 @@ fn read_of_more_shards_than_a_snapshot_has_ranges_closes_gaps() {
         read_around_write(&tx, &cluster).await.map(|()| values.len())
     });
     assert_eq!(values, Ok(300));
-    assert!(matches!(shard_counts(&cluster)[..], [300..350]), "{:?}", shard_counts(&cluster));
+    assert_matches!(shard_counts(&cluster)[..], [300..350], "{:?}", shard_counts(&cluster));
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn snapshots_stay_within_the_role_and_keep_its_adjacent_grants_apart() {
         tx.get("b").await.expect("the role may read it");
         tx.get("c").await
     });
-    assert!(matches!(denied, Err(TransactError::Read(ReadError::Denied(_)))), "{denied:?}");
+    assert_matches!(denied, Err(TransactError::Read(ReadError::Denied(_))));
     assert_eq!(cluster.state.lock().snapshot_requests, [grants]);
 }
 

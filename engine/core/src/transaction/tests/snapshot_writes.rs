@@ -6,6 +6,7 @@ use crate::error::{ReadError, TransactError};
 use crate::scan_options::ScanOptions;
 use crate::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction};
 use floe_shard::{KeyRange, NodeId, pre_split};
+use std::assert_matches;
 use std::sync::Arc;
 
 /// Creates a shard with the rows `b`, `d` and `\xF0`, and begins a transaction on a snapshot of all keys from `a`.
@@ -97,7 +98,7 @@ fn reads_see_the_snapshot_and_own_writes_and_stay_within_its_ranges() {
     for handle in [tx.unchecked(), tx.clone()] {
         let rows = finish(handle.scan(ScanOptions::range("a", "z"))).unwrap();
         assert_eq!(Vec::from_iter(rows.into_iter().map(|row| row.value.value)), ["own", "old"]);
-        assert!(matches!(finish(handle.get("0")), Err(TransactError::Read(ReadError::Refused(_)))));
+        assert_matches!(finish(handle.get("0")), Err(TransactError::Read(ReadError::Refused(_))));
     }
 }
 

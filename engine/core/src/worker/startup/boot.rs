@@ -293,6 +293,8 @@ impl Boot {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::boot_record::tests::record;
 
@@ -322,10 +324,10 @@ mod tests {
             let mut boot = boot(|_| {});
             let mut calls = DiskCalls::default();
             boot.on_disk(listed(&["store"]), &mut calls)?;
-            assert!(matches!(&calls[..], [(_, DiskCall::List { dir })] if &**dir == "store"), "{calls:?}");
+            assert_matches!(&calls[..], [(_, DiskCall::List { dir })] if &**dir == "store", "{calls:?}");
             calls.clear();
             boot.on_disk(listed(trees), &mut calls)?;
-            assert!(matches!(&calls[..], [(_, DiskCall::Save { .. })]), "{calls:?}");
+            assert_matches!(&calls[..], [(_, DiskCall::Save { .. })], "{calls:?}");
             Ok::<_, BootError>(())
         };
         boot_with(&[]).expect("a store that was just opened holds no tree");

@@ -143,6 +143,8 @@ impl Settling {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::boot_record::{BootstrapStage, Founding, StreamSet};
     use floe_shard::NodeId;
@@ -222,7 +224,7 @@ mod tests {
             settling.tick(failed_at + RETRY_AFTER_NS - 1, &mut calls);
             assert!(calls.is_empty(), "{calls:?}");
             settling.tick(failed_at + RETRY_AFTER_NS, &mut calls);
-            assert!(matches!(&calls[..], [(_, DiskCall::Save { .. })]), "{calls:?}");
+            assert_matches!(&calls[..], [(_, DiskCall::Save { .. })], "{calls:?}");
         }
     }
 

@@ -327,6 +327,8 @@ fn failure_of(error: &RecoveryError) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use floe_raft::{HardState, Mark, ReplicaId};
     use floe_wal::StreamEnd;
@@ -423,7 +425,7 @@ mod tests {
         start.ops_in_flight.insert(1, StartOp::ReadSnapshot { at: 0, len: 1, tries: READ_TRIES });
         let error = floe_wal::disk::DiskError { kind: DiskErrorKind::Io, message: "out of memory".into() };
         let failure = start.on_snapshot(1, Err(error), &mut Vec::new()).unwrap_err();
-        assert!(matches!(&failure, Failure::Disk(why) if why.contains("out of memory")), "{failure:?}");
+        assert_matches!(&failure, Failure::Disk(why) if why.contains("out of memory"));
     }
 
     #[test]

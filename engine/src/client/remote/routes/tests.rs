@@ -11,6 +11,7 @@ use floe_core::routing::slot::Slot;
 use floe_shard::request::Consistency;
 use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::{LeaderRequest, Route};
+use std::assert_matches;
 use std::sync::Weak;
 
 const SEC: Nanos = 1_000 * MS;
@@ -131,13 +132,13 @@ fn plain_request_does_not_overtake_earlier_requests() {
     }
     let outgoing = table.take_requests(0, 0);
     assert_eq!(outgoing.plain.len(), 1);
-    assert!(matches!(
+    assert_matches!(
         &outgoing.messages[..],
         [
             PeerMessage::Request { request: floe_shard::Request::Write { .. }, .. },
             PeerMessage::Request { request: floe_shard::Request::Read { .. }, .. }
         ]
-    ));
+    );
 }
 
 #[test]

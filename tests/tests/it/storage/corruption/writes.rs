@@ -1,6 +1,8 @@
 //! Tests writes that have to read a corrupt row, such as additions and mutations. A replica must neither guess their
 //! result nor stop its shard.
 
+use std::assert_matches;
+
 use super::{CORRUPT_ROW, VALUE, assert_repaired, filled_cluster, flip_bit, key, largest_table, make_leader};
 use crate::fixture::side_by_side;
 use floe::testing::Cluster;
@@ -26,7 +28,7 @@ fn addition_on_corrupt_row_does_not_stall_sole_replica() {
     first.wait().unwrap();
 
     let error = client.write(WriteBatch::new().add(key(CORRUPT_ROW), 1)).wait().unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at")), "{error:?}");
+    assert_matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at"));
     client.put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking(key(0)).unwrap().is_some());
@@ -53,7 +55,7 @@ fn extend_corrupt_row() -> WriteBatch {
 fn mutation_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let error = cluster.client(1).write_blocking(&extend_corrupt_row()).unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at")), "{error:?}");
+    assert_matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at"));
     cluster.client(1).put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking("c").unwrap().is_some());
