@@ -1,12 +1,12 @@
 //! A cluster in this process whose nodes have faulty disks, and a client that remembers what was acknowledged.
 
+use crate::artifacts::artifact;
 use crate::faulty_disk::{FaultyDisk, Switch};
 use crate::waiting::{GUARD, await_settled, eventually};
 use floe::engine::Opening;
 use floe::{Client, Config, Engine, Member, NodeId, Settings};
 use floe_os::vfs::Native;
 use floe_tests::ports::free_ports;
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -162,8 +162,7 @@ impl Cluster {
 
     /// Runs `floe status` against a node. Returns its output if it reports a fault.
     pub fn status_faults(&self, node: usize) -> Option<String> {
-        let test = std::env::current_exe().unwrap();
-        let mut floe = Command::new(test.parent().and_then(Path::parent).unwrap().join("floe"));
+        let mut floe = Command::new(artifact("floe"));
         let address = self.nodes[node].engine().address().unwrap();
         let output = floe.args(["status", "--endpoints", address]).output().unwrap();
         (output.status.code() == Some(1)).then(|| String::from_utf8(output.stderr).unwrap())

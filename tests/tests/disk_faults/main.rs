@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
+#[path = "../it/fixture/artifacts.rs"]
+mod artifacts;
 mod cluster;
 mod faulty_disk;
 #[allow(dead_code, reason = "the other integration tests use the rest")]

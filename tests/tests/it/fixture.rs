@@ -3,6 +3,7 @@
 //! - [`start_cluster`] opens nodes in this process. [`join`] opens one more.
 //! - [`Processes`] runs each node as a `floe node`, for tests that send signals, read logs or mix releases.
 
+mod artifacts;
 mod command;
 mod engines;
 mod machines;
@@ -10,7 +11,7 @@ mod processes;
 mod waiting;
 mod wal;
 
-pub use self::{command::*, engines::*, machines::*, processes::*, waiting::*, wal::*};
+pub use self::{artifacts::*, command::*, engines::*, machines::*, processes::*, waiting::*, wal::*};
 
 use floe::{Client, WriteError};
 use floe_tests::ports::free_ports;

@@ -1,6 +1,6 @@
 //! Checks that the settings named in the manual exist, and that the examples run and match their listings.
 
-use crate::fixture::{floe, temp_dir};
+use crate::fixture::{artifact, floe, temp_dir};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -33,9 +33,7 @@ fn settings_named_in_tuning_guide_exist() {
 
 /// Runs an example in a temporary directory, and returns its standard output.
 fn run(example: &str) -> String {
-    let test = std::env::current_exe().unwrap();
-    let built = test.parent().and_then(Path::parent).unwrap().join("examples").join(example);
-    assert!(built.exists(), "{} isn't there: cargo build --workspace --examples", built.display());
+    let built = artifact(&format!("examples/{example}"));
     let dir = temp_dir();
     let output = Command::new(built).current_dir(dir.path()).output().unwrap();
     assert!(output.status.success(), "{example}: {output:?}");
