@@ -109,7 +109,9 @@ pub use any_error::Error;
 pub use cli::config_file;
 pub use client::check::{CheckOptions, CheckReport, Finding, FindingKind};
 pub use client::compact::CompactReport;
-pub use client::remote::{self, ConnectError};
+// Modules are re-exported by name, because rustdoc 1.100 would list one from `{self}` as "self".
+pub use client::remote;
+pub use client::remote::ConnectError;
 pub use client::scan::{Pages, ScanOptions};
 pub use client::size::RangeSize;
 #[doc(inline)]
@@ -125,7 +127,8 @@ pub use error::{
     ClusterError, CommitOutcome, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError,
     TransferError, WriteError, WriteOutcome,
 };
-pub use floe_core::metrics::{self, Metrics};
+pub use floe_core::metrics;
+pub use floe_core::metrics::Metrics;
 pub use floe_core::placement::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
 pub use floe_core::placement::ttl::TtlRule;
 pub use floe_core::placement::{
