@@ -63,3 +63,19 @@ mod planted {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// If the rename failed and the new name were then created, its writes would otherwise go to the old file.
+    #[test]
+    fn rename_closes_the_files_under_both_names() {
+        let mut segments = OpenSegments::default();
+        for (file, path) in ["old", "new", "other"].into_iter().enumerate() {
+            segments.insert(path.into(), file);
+        }
+        segments.close_affected(&DiskCall::Rename { from: "old".into(), to: "new".into() });
+        assert_eq!(["old", "new", "other"].map(|path| segments.get(path)), [None, None, Some(2)]);
+    }
+}
