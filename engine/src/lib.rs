@@ -109,7 +109,7 @@ pub use any_error::Error;
 pub use cli::config_file;
 pub use client::check::{CheckOptions, CheckReport, Finding, FindingKind};
 pub use client::compact::CompactReport;
-// Modules are re-exported by name, because rustdoc 1.100 would list one from `{self}` as "self".
+// Rustdoc 1.100 lists a module that is re-exported with `{self, ..}` as "self", so each has a line of its own.
 pub use client::remote;
 pub use client::remote::ConnectError;
 pub use client::scan::{Pages, ScanOptions};

@@ -68,7 +68,7 @@ mod planted {
 mod tests {
     use super::*;
 
-    /// If the rename failed and the new name were then created, its writes would otherwise go to the old file.
+    /// A rename can fail. If the cache had followed it, writes to a later file of that name would go to the old file.
     #[test]
     fn rename_closes_the_files_under_both_names() {
         let mut segments = OpenSegments::default();
