@@ -412,9 +412,8 @@ impl RunPlan {
     fn set_rotating_options(&mut self) {
         let seed = self.seed;
         // The budget for a core's Raft logs ranges from one that two shards can fill to one that is never reached.
-        // Even the smallest holds several commands.
-        let budget = self.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
-        self.shard.core_log_bytes_max = budget.max(32 * self.load.value_bytes_max as usize);
+        self.shard.core_log_bytes_max = self.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
+        self.fit_log_budget_to_values();
         // A turn applies anything from a single command to all of them.
         self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Mismatched election timeouts depose leaders, which leaves outcomes unknown.
@@ -430,6 +429,12 @@ impl RunPlan {
             7 if seed % 2 == 1 => self.enlarge_cluster(),
             _ => {}
         }
+    }
+
+    /// Raises the budget for a core's Raft logs, if necessary, so that it holds several commands.
+    fn fit_log_budget_to_values(&mut self) {
+        let budget_min = 32 * self.load.value_bytes_max as usize;
+        self.shard.core_log_bytes_max = self.shard.core_log_bytes_max.max(budget_min);
     }
 
     /// Chooses whether the cluster is configured like a real one, with a meta shard and all shortcuts, and whether it
@@ -522,6 +527,25 @@ impl RunPlan {
         self.fault_for_ns = self.election_timeout_ns();
         self.allows_unknown_outcomes = true;
         self.alternates_leaders = false;
+    }
+
+    /// Concentrates on how the WAL prepares segments on a nearly full disk.
+    ///
+    /// Frames often outgrow the short segments, so after a failed rename the WAL may have to create a larger file
+    /// instead. Only a restart shows whether the frames went to the right file.
+    pub fn stress_low_space(&mut self) {
+        self.disk.nearly_full = true;
+        self.wal.segment_bytes_min = 64 << 10;
+        self.wal.segment_bytes_max = 64 << 10;
+        self.wal.spares = 1;
+        self.load.value_bytes_max = 20_000;
+        self.load.clients = 50;
+        self.load.think_ns = MS;
+        self.fit_log_budget_to_values();
+        self.faults.push((FaultKind::Kill, 4));
+        // A process must run for long enough to reuse a segment that it has written.
+        self.fault_every_ns = 600 * MS;
+        self.allows_unknown_outcomes = true;
     }
 
     /// Makes nodes join and leave, and replicas move. These faults replace manual membership changes and the other

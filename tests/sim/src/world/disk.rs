@@ -55,6 +55,9 @@ pub struct DiskProfile {
     pub write_error_ppm: u64,
     /// Whether creations and saves fail for lack of space.
     pub full: bool,
+    /// Whether every restarted process finds the disk nearly full, rather than one in four. Some of its creations and
+    /// renames then fail for lack of space.
+    pub nearly_full: bool,
     /// Whether overwrites also need free space, and block until the fault ends.
     pub overwrites_wait: bool,
     /// Whether all calls block until the fault ends.
@@ -104,6 +107,7 @@ impl Default for DiskProfile {
             slowness: 1,
             write_error_ppm: 0,
             full: false,
+            nearly_full: false,
             overwrites_wait: false,
             stuck: false,
         }

@@ -57,6 +57,7 @@ impl Case {
             merges: base.merges,
             combined: base.combined,
             support: base.support,
+            low_space: base.low_space,
             spoil: base.spoil,
             shipped: base.shipped,
             store: base.store,

@@ -6,7 +6,7 @@ use floe_sim::explorer::Scenario;
 use floe_sim::plan::{Bug, FaultKind, RunPlan};
 use std::collections::BTreeSet;
 
-const CLUSTER_OPTIONS: [&str; 14] = [
+const CLUSTER_OPTIONS: [&str; 15] = [
     "ops",
     "clients",
     "keys",
@@ -18,6 +18,7 @@ const CLUSTER_OPTIONS: [&str; 14] = [
     "merges",
     "combined",
     "support",
+    "low_space",
     "spoil",
     "shipped",
     "store",
@@ -66,6 +67,9 @@ pub struct Overrides {
     /// Inject faults that stress support (store liveness) between cores, as every eleventh seed does by default.
     #[arg(long)]
     pub support: bool,
+    /// Write large values to short WAL segments on nearly full disks. Only seeds with the real store run out of space.
+    #[arg(long, conflicts_with_all = ["transactions", "merges", "combined"])]
+    pub low_space: bool,
     /// With each fault, also corrupt a replica, which must then be repaired.
     #[arg(long)]
     pub spoil: bool,
@@ -114,6 +118,9 @@ impl Overrides {
         if self.elastic {
             plan.make_elastic();
         }
+        if self.low_space {
+            plan.stress_low_space();
+        }
         plan.corrupts_replicas = self.spoil;
         if self.combined {
             plan.combine_all_features();
@@ -148,6 +155,7 @@ impl Overrides {
             merges,
             combined,
             support,
+            low_space,
             spoil,
             shipped,
             store,
@@ -174,6 +182,7 @@ impl Overrides {
             ("--merges", merges),
             ("--combined", combined),
             ("--support", support),
+            ("--low-space", low_space),
         ];
         valued.chain(switches.into_iter().filter(|(_, is_on)| **is_on).map(|(flag, _)| flag.into())).collect()
     }
@@ -237,6 +246,7 @@ mod tests {
                 elastic: true,
                 splits: true,
                 support: true,
+                low_space: true,
                 shipped: Some(false),
                 store: Some(true),
                 keys: Some(2),

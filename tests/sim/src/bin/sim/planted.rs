@@ -53,6 +53,8 @@ const SPLITS: &[Bug] = &[
 
 /// Bugs that `--support` finds much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
+/// Bugs that `--low-space` finds much sooner.
+const LOW_SPACE: &[Bug] = &[Bug::FailedRenameFollowed];
 /// Bugs that need `--transactions`.
 const TRANSACTIONS: &[Bug] = &[
     Bug::FollowerIgnoresLocks,
@@ -133,6 +135,7 @@ fn overrides_for(bug: Bug, options: &Options) -> Overrides {
         merges: MERGES.contains(&bug),
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
+        low_space: LOW_SPACE.contains(&bug),
         shipped: Some(true),
         store: Some(STORE.contains(&bug)),
         ..options.overrides.clone()

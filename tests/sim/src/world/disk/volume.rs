@@ -64,7 +64,8 @@ impl std::fmt::Debug for Mounted {
 impl Disk {
     /// Gives a new process access to the files of its store and its start too, and returns its data directory.
     pub(crate) fn mount(&mut self, mut random: Random, has_faults: bool) -> DataPath {
-        self.no_room_percent = if has_faults { *random.pick(&[0, 0, 0, 30]) } else { 0 };
+        let percents: &[u64] = if self.profile.nearly_full { &[30] } else { &[0, 0, 0, 30] };
+        self.no_room_percent = if has_faults { *random.pick(percents) } else { 0 };
         self.has_direct_io = random.percent(80);
         self.mounted.insert(Mounted::new(Some(self.store_files.mount(random)))).root.clone()
     }
