@@ -1,14 +1,15 @@
 //! Snapshot transfers in which the leader's SSTables are copied to the follower unchanged.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use floe_shard::{Compacting, Export, FilePosition};
 use tempfile::TempDir;
 
 use super::file_calls::{Call, watch};
 use super::*;
-use crate::transfer::manifest::Manifest;
+use crate::transfer::manifest::{Content, Manifest};
 use crate::tree::CompactionStep;
 
 const CHUNK: u64 = 4096;
@@ -325,6 +326,25 @@ fn transfer_resumes_after_any_io_error_and_discards_file_whose_sync_failed() {
         follower.install(&offer).unwrap();
         assert!(saved(follower.store.dump()) == saved(leader.store.dump()), "call {fails_at}");
     }
+}
+
+/// A power failure can undo the rename of a complete file, although the installed tree already has a link to it.
+#[test]
+fn transfer_does_not_write_to_partial_file_that_is_an_installed_table() {
+    let mut leader = Node::leader();
+    let mut follower = Node::empty();
+    let offer = leader.offer(head(200));
+    let Content { len, checksum } = offer.decoded().tree.tables[0].content;
+    let installed = follower.dir.path().join("installed");
+    fs::write(&installed, offer.export.read(FilePosition { file: 0, offset: 0 }, len as u32).unwrap())
+        .unwrap();
+    File::open(&installed).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    fs::create_dir(follower.folder()).unwrap();
+    fs::hard_link(&installed, follower.folder().join(format!("{checksum:032x}.part"))).unwrap();
+
+    follower.install(&offer).unwrap();
+    assert_eq!(fs::metadata(&installed).unwrap().modified().unwrap(), SystemTime::UNIX_EPOCH);
+    assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
 }
 
 #[test]

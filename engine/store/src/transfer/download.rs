@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use floe_os::environment;
-use floe_os::vfs::{DataPath, OpenOptions};
+use floe_os::vfs::{DataPath, OpenOptions, if_found};
 use floe_raft::if_planted;
 use floe_shard::{FilePosition, ShardId};
 use parking_lot::Mutex;
@@ -157,8 +157,7 @@ impl Download {
             if self.path_of(content).exists() {
                 continue;
             }
-            // A file is verified when its last byte arrives, so that byte is always pulled.
-            let offset = self.partial_path_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
+            let offset = self.resume_offset(content)?;
             missing_parts.push((FilePosition { file, offset }, content.len));
         }
 
@@ -178,6 +177,19 @@ impl Download {
             needed >> 20
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, message))
+    }
+
+    /// Returns how many bytes of an incomplete file can be kept.
+    ///
+    /// A partial file of full length is deleted, and never written to. A power failure may have undone its rename after
+    /// it was linked into a tree, in which case it is a live SSTable.
+    fn resume_offset(&self, content: Content) -> io::Result<u64> {
+        let part = self.partial_path_of(content);
+        match if_found(part.stat())? {
+            Some(stat) if stat.len < content.len => Ok(stat.len),
+            Some(_) => part.remove_file().map(|()| 0),
+            None => Ok(0),
+        }
     }
 
     /// Verifies the complete files from earlier attempts, and deletes those that are corrupt.

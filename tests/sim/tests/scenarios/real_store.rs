@@ -66,3 +66,12 @@ fn uncommitted_backlog_larger_than_the_wal_limit_is_replicated() {
     plan.configure(None, Some(true));
     assert_eq!(run(plan).failure, None);
 }
+
+/// A power failure gives a downloaded SSTable its temporary name back after it was installed. The next transfer finds
+/// it under that name, and the power fails again.
+#[test]
+fn resumed_download_does_not_truncate_an_installed_table() {
+    let mut plan = RunPlan::draw(1_799_369_174_933);
+    plan.configure(None, None);
+    assert_eq!(run(plan).failure, None);
+}
