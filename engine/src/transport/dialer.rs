@@ -199,9 +199,11 @@ fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, Dia
 /// Connects and runs the TLS handshake, and returns the holder of the other end's certificate. If the other end has
 /// no TLS and TLS is not required, reconnects in plaintext and returns no holder.
 fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
+    // This comes before connecting, which starts the other end's time limit. It may read files, and the first call in a
+    // process takes tens of milliseconds of CPU time.
+    let cipher = keyring.dialing().map_err(ChannelError::Tls);
     let mut channel = open(address)?;
-    let handshake =
-        keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.handshake(keyring, cipher));
+    let handshake = cipher.and_then(|cipher| channel.handshake(keyring, cipher));
     // An older build responds to a handshake by closing the connection.
     let is_closed =
         |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
