@@ -17,7 +17,7 @@
 //!   with runnable tasks if its preempt timer fires in a window of two instructions, which happens when the thread
 //!   is descheduled there for the length of the timer. The ticker bounds that stall, so no executor may run without
 //!   it.
-//! - **The preempt timer is long** (50 ms). This makes the same stall unlikely at startup, before the ticker has
+//! - **The preempt timer is long** (50 ms). This makes the same stall rare at startup, before the ticker has
 //!   first run. A short timer is not needed, because the core's loop parks after every turn.
 //! - **The core's loop parks after every turn**, for 1 us if work is already waiting. glommio does not poll for I/O
 //!   while tasks merely yield, or sleep for 0 or 1 ns.
@@ -40,7 +40,7 @@ use crate::mailbox::Mailbox;
 use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use floe_core::seam::{Event, Failure};
 use floe_os::sys;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -48,7 +48,7 @@ use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Shorter timers make the stall described above more likely. At 500 us, cores can hang at startup.
+/// Shorter timers make the stall described above more likely.
 const PREEMPT_TIMER: Duration = Duration::from_millis(50);
 /// glommio refuses to start with a lower limit on locked memory.
 const LOCKED_MEMORY_MIN: u64 = 512 << 10;
@@ -121,10 +121,20 @@ fn run(executor: LocalExecutor, setup: CoreSetup, background: Background) {
     let me = setup.me;
     let events = setup.events.clone();
     let mailbox = Arc::clone(&setup.mailbox);
+    // An executor can stall before it first polls the task that `run` is given. `spawn` polls its task at once, so this
+    // one gives the nudging thread a waker until then.
+    let stand_in = executor.spawn({
+        let mailbox = Arc::clone(&mailbox);
+        async move {
+            register_waker(&mailbox).await;
+            pending::<()>().await;
+        }
+    });
     executor.run(async move {
         // This guard is dropped after the core's loop, and then rejects the last requests in the mailbox.
         let _closing = CloseMailbox(Arc::clone(&mailbox));
         register_waker(&mailbox).await;
+        drop(stand_in);
         match core_loop::CoreLoop::new(setup, background).await {
             Ok(core_loop) => core_loop.run().await,
             Err(error) => {
