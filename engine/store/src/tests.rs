@@ -31,6 +31,7 @@ mod partitions;
 mod power;
 mod runs;
 mod salvage;
+mod scrub;
 mod splits;
 mod staging;
 mod transfers;

@@ -132,7 +132,9 @@ impl Scrub {
         let cursor = from.wrapping_add(span);
         schedule.cursor = cursor;
         schedule.is_stepping = false;
-        if environment::since(schedule.saved_at) >= SAVED_EVERY {
+        // Without SSTables there is no pass to resume. A new node may not even have its boot record yet, and its next
+        // start would then treat any file here as a sign of lost data.
+        if bytes > 0 && environment::since(schedule.saved_at) >= SAVED_EVERY {
             schedule.saved_at = environment::now();
             drop(schedule);
             // If this fails, the next startup merely continues from a different position.
