@@ -6,6 +6,7 @@ use crate::fixture::{
 };
 use floe::remote::{ask_map, ask_notice, ask_status};
 use floe::{Client, ConnectError, NodeState, ScanOptions};
+use floe_core::protocol::incarnations::PeerIncarnations;
 use std::assert_matches;
 use std::fs::{self};
 use std::net::TcpListener;
@@ -92,6 +93,12 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
     }
     await_that("the copy is rejected", || {
         ask_notice(&elsewhere, GUARD).unwrap().is_some_and(|notice| notice.text.contains("older copy"))
+    });
+    // The copy reports the rejection before it has persisted it. If it were killed in between, it would not be
+    // rejected again, because no peer dials it while the original is connected.
+    await_that("the copy has persisted the rejection", || {
+        let record = fs::read(nodes[4].data.join("peers.floe")).unwrap();
+        PeerIncarnations::decode(&record).unwrap().is_older_copy()
     });
     nodes[4].kill();
     nodes[3].start();
