@@ -8,6 +8,7 @@
 mod boundaries;
 pub(crate) mod budgets;
 mod driver;
+pub(crate) mod memory;
 mod settings;
 mod table;
 mod tls;

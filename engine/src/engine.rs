@@ -57,7 +57,7 @@ use floe_os::vfs::DataPath;
 use floe_os::{clock, log_throttle, space};
 use floe_raft::{ConfigError, Nanos};
 use floe_shard::kinds::is_built_in;
-use floe_shard::{MemoryStore, NodeId, ShardId};
+use floe_shard::{MemoryStore, NodeId, RowMemory, ShardId};
 use floe_store::{BackgroundGuard, LsmStore, StoreMetrics, Stores};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -213,7 +213,7 @@ impl Engine {
         let entry =
             entry::resolve_identity(&mut settings, opening, &dir, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
-        fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
+        fit::report(&settings);
 
         let config = &settings.config;
         log_starting(config, driver);
@@ -713,7 +713,8 @@ fn built_in_machines(
 ) -> Result<(MachineFactory, Option<BackgroundGuard>), OpenError> {
     let config = &settings.config;
     let Store::Lsm(lsm) = &config.store else {
-        return Ok((Arc::new(|_| Box::new(MemoryStore::new())), None));
+        let rows = RowMemory::new(settings.row_bytes_max(), settings.memory_plan().memory_bytes);
+        return Ok((Arc::new(move |_| Box::new(MemoryStore::within(rows.clone()))), None));
     };
     let fail = |source| OpenError::Dir { dir: config.dir.clone(), source };
     let (stores, background) = Stores::open_with(dir, lsm, settings.compaction.threads).map_err(fail)?;

@@ -8,8 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "this inspects the machine, and opens no data")]
 
 use crate::config::budgets::MachineResources;
-use crate::config::{CORES_MAX, Config, Settings, Store};
-use crate::mailbox::admission::BACKLOG_BYTES_MAX;
+use crate::config::{CORES_MAX, Config, Settings};
 use floe_os::sys;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::{Path, PathBuf};
@@ -71,23 +70,31 @@ pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
     Ok((0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).cycle().take(cores).map(Some).collect())
 }
 
-/// Logs the node's memory bound for this number of peers. Warns if it exceeds the cgroup's limit, or if the data
-/// directory is on tmpfs.
-pub(crate) fn report(settings: &Settings, peers: usize) {
+/// Logs the node's memory bound. Warns if it exceeds `memory_bytes` or the cgroup's limit, or if the data directory is
+/// on tmpfs.
+pub(crate) fn report(settings: &Settings) {
     let config = &settings.config;
-    let bounds_mib = memory_bounds(settings, peers) >> 20;
+    let bounds_mib = settings.memory_bound() >> 20;
     tracing::info!(
         node = config.node.0,
         cores = config.cores,
-        peers,
         "the memory budgets add up to {bounds_mib} MiB"
     );
+
+    if let Some(wanted_mib) = settings.explicit_memory_bytes().map(|bytes| bytes >> 20)
+        && wanted_mib < bounds_mib
+    {
+        tracing::warn!(
+            "memory_bytes is {wanted_mib} MiB, but the other settings need {bounds_mib} MiB. Raise it, or lower \
+             log_memory_bytes, store.write_buffer_bytes, store.cache_bytes or cores"
+        );
+    }
 
     let limit_mib = own_memory_limit().map(|bytes| bytes >> 20);
     if let Some(limit_mib) = limit_mib.filter(|&limit_mib| limit_mib < bounds_mib) {
         tracing::warn!(
             "the cgroup allows {limit_mib} MiB of memory, but the node may take {bounds_mib} MiB, and be throttled or \
-             killed under load. Raise the limit, or lower log_memory_bytes, store.write_buffer_bytes or cores"
+             killed under load. Raise the limit, or lower memory_bytes and the budgets that are set explicitly"
         );
     }
 
@@ -98,25 +105,6 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
             config.dir.display()
         );
     }
-}
-
-/// The total bytes that the Raft logs, write buffer, block cache, sessions and queues may use, assuming one
-/// connection from each core to each peer. This excludes remote clients, snapshots and the state of an in-memory
-/// store.
-fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
-    let config = &settings.config;
-    let store_bytes = match &config.store {
-        Store::Lsm(lsm) => lsm.write_buffer_bytes.saturating_add(lsm.cache_bytes),
-        Store::Memory => 0,
-    };
-    let core_budgets = [
-        settings.core_tuning().sessions.core_bytes_max,
-        BACKLOG_BYTES_MAX,
-        config.wal.queued_bytes_max,
-        config.send_queue_bytes_max.saturating_mul(peers),
-    ];
-    let node_budgets = core_budgets.map(|bytes| (bytes as u64).saturating_mul(config.cores.into()));
-    node_budgets.into_iter().chain([config.log_memory_bytes as u64, store_bytes]).fold(0, u64::saturating_add)
 }
 
 /// Returns the lowest memory limit, in bytes, of the process's cgroup (v1 or v2) and its ancestors. `groups` is the
@@ -186,14 +174,5 @@ mod tests {
         ] {
             assert_eq!(memory_limit(groups, mounted.path()), limit, "{groups}");
         }
-    }
-
-    #[test]
-    fn memory_bound_counts_cores_and_peers_and_saturates() {
-        let mut settings = Settings::from(Config { cores: 4, ..Config::embedded("data") });
-        let core_budgets = ((4 * 64) << 20) + BACKLOG_BYTES_MAX as u64;
-        assert_eq!(memory_bounds(&settings, 2), ((512 + 256 + 64) << 20) + 4 * core_budgets);
-        settings.config.send_queue_bytes_max = usize::MAX;
-        assert_eq!(memory_bounds(&settings, 2), u64::MAX);
     }
 }

@@ -29,6 +29,7 @@ use crossbeam_queue::SegQueue;
 use floe_core::op::{Op, OpClass, Reply};
 use floe_core::seam::{BackgroundTask, CoreMessage, Misrouted};
 use floe_core::tuning::CoreTuning;
+use floe_os::large_reads::LargeReads;
 use floe_raft::Nanos;
 use floe_shard::{BusyReason, CoreAddr, Refusal, ShardId, ShardStatus};
 use parking_lot::{Mutex, MutexGuard};
@@ -172,6 +173,8 @@ struct Queue {
 pub struct Mailbox {
     /// Rejects writes while the core is overloaded.
     pub load_shedder: LoadShedder,
+    /// Limits the memory of the reads of this core's shards, both on the reader threads and in the core's jobs.
+    pub(crate) large_reads: Arc<LargeReads>,
     /// The number of writes that the core has taken but not yet answered, published for the other cores.
     pub(crate) in_worker: AtomicUsize,
     queue: Mutex<Queue>,
@@ -195,6 +198,7 @@ impl Mailbox {
     pub fn new(capacity: usize) -> Self {
         Self {
             load_shedder: LoadShedder::new(),
+            large_reads: Arc::default(),
             in_worker: AtomicUsize::new(0),
             queue: Mutex::default(),
             capacity,

@@ -7,7 +7,8 @@
 //!
 //! Memory is bounded in both directions. In-flight requests are limited by count and by size, and further ones are
 //! rejected as `Busy`. If a client is slow to read its responses and they reach their limit, the results of reads
-//! are replaced by `Busy(Transport)`, and the node stops reading from that client.
+//! are replaced by `Busy(Transport)`, and the node stops reading from that client. The same happens when all clients
+//! together reach the node's limit (`session/memory.rs`).
 //!
 //! Invariant: only the response to a read is ever replaced. Any other request may have had an effect, which a
 //! rejection would wrongly deny.
@@ -17,10 +18,14 @@
 pub(crate) mod client_poller;
 pub(crate) mod frames;
 pub(crate) mod hits;
+mod long_frames;
+pub(crate) mod memory;
 
 use crate::session::client_poller::PollerHandle;
 use crate::session::frames::{FrameWriter, Outgoing};
 use crate::session::hits::Hits;
+use crate::session::long_frames::LongFrame;
+use crate::session::memory::{ALLOWANCE_BYTES, ClientMemory, MessageCharge, STALLED_AFTER_NS};
 use crate::tls::Cipher;
 use floe_core::compat::v5;
 use floe_core::features::{Feature, ProtocolVersion};
@@ -46,6 +51,8 @@ const REQUESTS_MAX: usize = if cfg!(test) { 96 } else { 16_384 };
 const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
 /// The maximum total size of the responses waiting for the client to read them.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
+/// The memory that a response takes besides its rows.
+const RESPONSE_BYTES: usize = 64;
 /// The maximum number of write responses for which a new frame preallocates space.
 const ANSWERS_RESERVED_MAX: usize = 128;
 /// The maximum number of info requests whose replies have not been sent. A normal client has one or
@@ -91,7 +98,6 @@ pub(crate) struct Session {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
     /// Responses that have not been passed to `writer` yet.
     waiting: Outgoing,
@@ -99,6 +105,12 @@ struct State {
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
     sending_bytes: usize,
+    /// The number of responses in `writer`.
+    sending_count: usize,
+    /// When the socket last accepted data, if `writer` has had more for it ever since.
+    blocked_since: Option<Nanos>,
+    charge: MessageCharge,
+    long_frame: Option<LongFrame>,
     /// `None` while a thread is sending. That thread checks for more responses before it puts the writer back.
     writer: Option<FrameWriter>,
     /// The socket events that the client poller is waiting for.
@@ -112,6 +124,8 @@ struct State {
     info_replies_waiting: usize,
     /// Whether the session is closing. Nothing more is read, but queued responses are still sent.
     is_closed: bool,
+    /// Whether the connection is gone, so that nothing can be sent either.
+    is_ended: bool,
 }
 
 /// The receipt for an admitted request, which is needed to respond to it.
@@ -148,14 +162,56 @@ impl Ticket {
 }
 
 impl State {
+    fn new(protocol: ProtocolVersion, cipher: Option<Cipher>, memory: &Arc<ClientMemory>) -> Self {
+        Self {
+            waiting: Outgoing::new(protocol),
+            waiting_bytes: 0,
+            sending_bytes: 0,
+            sending_count: 0,
+            blocked_since: None,
+            charge: MessageCharge::new(Arc::clone(memory)),
+            long_frame: None,
+            writer: Some(FrameWriter::new(cipher)),
+            interest: Interest::READ,
+            is_poller_notified: false,
+            requests: 0,
+            request_bytes: 0,
+            info_requests: 0,
+            info_replies_waiting: 0,
+            is_closed: false,
+            is_ended: false,
+        }
+    }
+
     fn held_bytes(&self) -> usize {
         self.waiting_bytes + self.sending_bytes
     }
 
-    /// Whether a response with `bytes` of rows may be queued. One response always fits, however large it is.
-    fn has_room_for(&self, bytes: usize) -> bool {
+    fn response_bytes(&self) -> usize {
+        self.held_bytes() + (self.waiting.message_count() + self.sending_count) * RESPONSE_BYTES
+    }
+
+    /// Takes `bytes` from the node's budget for clients. Returns false if there is no room.
+    #[inline]
+    fn charge(&mut self, bytes: usize) -> bool {
+        let fits = self.charge.add(self.request_bytes + self.response_bytes(), bytes);
+        // A client that does not read its own responses has no claim to the memory of others.
+        if !fits && self.blocked_since.is_none() {
+            self.charge.memory.report_shortage();
+        }
+        fits
+    }
+
+    /// Brings the charge up to date, after requests have ended or responses were queued or sent.
+    fn update_charge(&mut self) {
+        self.charge.set(self.request_bytes + self.response_bytes());
+    }
+
+    /// Reserves room for a response with `bytes` of rows. One response fits the client's own limit however large it is.
+    fn reserve_response(&mut self, bytes: usize) -> bool {
         let held = self.held_bytes();
-        bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
+        let fits_client = held == 0 || held + bytes <= ANSWER_BYTES_MAX;
+        bytes == 0 || (fits_client && !self.is_ended && self.charge(bytes))
     }
 
     fn push(&mut self, id: u64, class: OpClass, answer: Reply) {
@@ -180,7 +236,7 @@ impl State {
         if ticket.is_keys_only {
             answer.drop_values();
         }
-        let has_room = !ticket.only_reads || self.has_room_for(answer.row_bytes());
+        let has_room = !ticket.only_reads || self.reserve_response(answer.row_bytes());
         if !has_room {
             answer = Reply::Refused(Refusal::Busy(BusyReason::Transport));
         }
@@ -196,7 +252,7 @@ impl State {
         if self.requests >= REQUESTS_MAX {
             return Err(BusyReason::Requests);
         }
-        if self.request_bytes > 0 && self.request_bytes + bytes > REQUEST_BYTES_MAX {
+        if (self.request_bytes > 0 && self.request_bytes + bytes > REQUEST_BYTES_MAX) || !self.charge(bytes) {
             return Err(BusyReason::Transport);
         }
         self.requests += 1;
@@ -215,6 +271,8 @@ impl State {
         !self.is_closed
             && self.waiting.message_count() <= REQUESTS_MAX
             && self.held_bytes() <= ANSWER_BYTES_MAX
+            && (self.response_bytes() <= ALLOWANCE_BYTES || self.charge.memory.free_bytes() > 0)
+            && !matches!(self.long_frame, Some(LongFrame::Waiting))
     }
 }
 
@@ -225,12 +283,13 @@ impl Session {
         cipher: Option<Cipher>,
         protocol: ProtocolVersion,
         poller_handle: Arc<PollerHandle>,
+        memory: &Arc<ClientMemory>,
     ) -> Arc<Self> {
-        let writer = Some(FrameWriter::new(cipher.clone()));
-        let waiting = Outgoing::new(protocol);
-        let state = Mutex::new(State { waiting, writer, interest: Interest::READ, ..State::default() });
+        let state = Mutex::new(State::new(protocol, cipher.clone(), memory));
         let heard_at = AtomicU64::new(clock::now());
-        Arc::new(Self { number, socket, cipher, protocol, poller_handle, heard_at, state })
+        let session = Arc::new(Self { number, socket, cipher, protocol, poller_handle, heard_at, state });
+        memory.register(&session);
+        session
     }
 
     /// Admits a request, or returns the reason for rejecting it.
@@ -332,7 +391,7 @@ impl Session {
             debug_assert!(ticket.only_reads, "request {} is among the gets, but is not a read", ticket.id);
             let found = hits.row(hit);
             let bytes = bytes_of(found);
-            if bytes < COPY_BYTES_MAX && state.has_room_for(bytes) {
+            if bytes < COPY_BYTES_MAX && state.reserve_response(bytes) {
                 state.release_capacity(*ticket);
                 state.waiting_bytes += bytes;
                 state.waiting.plain.value(ticket.id, found);
@@ -343,7 +402,7 @@ impl Session {
         for (ticket, hit, age_ns) in &hits.unlocked {
             let found = hits.row(hit);
             let bytes = bytes_of(found);
-            if state.has_room_for(bytes) {
+            if state.reserve_response(bytes) {
                 state.release_capacity(*ticket);
                 state.waiting_bytes += bytes;
                 state.waiting.plain.unlocked_value(ticket.id, found, *age_ns);
@@ -372,6 +431,10 @@ impl Session {
     }
 
     fn notify_poller(&self, mut state: MutexGuard<'_, State>) {
+        // No poller sends for a session that has ended, so its charge would otherwise never shrink.
+        if state.is_ended {
+            state.update_charge();
+        }
         let was_notified = std::mem::replace(&mut state.is_poller_notified, true);
         drop(state);
         if !was_notified {
@@ -416,20 +479,25 @@ impl Session {
             if writer.is_empty() {
                 outgoing = std::mem::replace(&mut state.waiting, Outgoing::new(self.protocol));
                 state.sending_bytes = std::mem::take(&mut state.waiting_bytes);
+                state.sending_count = outgoing.message_count();
                 state.info_requests -= std::mem::take(&mut state.info_replies_waiting);
                 if outgoing.is_empty() {
                     break;
                 }
             }
             // Encode and write without the lock, so that other threads can keep queuing responses.
-            MutexGuard::unlocked(&mut state, || {
+            let has_sent = MutexGuard::unlocked(&mut state, || {
                 writer.push(outgoing);
-                writer.write(&self.socket);
+                writer.write(&self.socket)
             });
             if !writer.is_empty() {
+                let since = state.blocked_since.filter(|_| !has_sent);
+                state.blocked_since = Some(since.unwrap_or_else(clock::now));
                 break;
             }
+            state.blocked_since = None;
         }
+        state.update_charge();
 
         // Stop reading while the client is over its limits, and wait for writability only if data is left.
         let interest = Interest { read: state.accepts_more_input(), write: !writer.is_empty() };
@@ -448,6 +516,27 @@ impl Session {
     /// Whether the node should continue reading from the client.
     pub(super) fn accepts_more_input(&self) -> bool {
         self.state.lock().accepts_more_input()
+    }
+
+    /// Whether the client holds memory with responses that it has stopped reading.
+    fn has_stalled_responses(&self) -> bool {
+        let is_stalled = || {
+            let state = self.state.lock();
+            let is_overdue = |since: Nanos| clock::now().saturating_sub(since) >= STALLED_AFTER_NS;
+            state.blocked_since.is_some_and(is_overdue) && state.response_bytes() > ALLOWANCE_BYTES
+        };
+        if !is_stalled() {
+            return false;
+        }
+        // It may be the node that is late, so try once more.
+        self.send();
+        is_stalled()
+    }
+
+    /// Breaks the connection. Sending then fails, which drops the queued responses.
+    fn disconnect(&self) {
+        sys::shutdown(self.socket.as_fd());
+        self.close();
     }
 
     pub(super) fn record_heard(&self, now: Nanos) {
@@ -472,8 +561,12 @@ impl Session {
     /// Removes the session from the client poller. In-flight requests may keep the socket's descriptor open for a
     /// while.
     pub(super) fn end(&self) {
-        self.state.lock().is_closed = true;
-        sys::shutdown(self.socket.as_fd());
+        let mut state = self.state.lock();
+        state.is_ended = true;
+        state.long_frame = None;
+        state.charge.memory.unregister(self.number);
+        drop(state);
+        self.disconnect();
         if let Err(error) = self.poller_handle.sockets.remove(self.socket.as_fd()) {
             throttled!(ERROR, "can't remove a client's socket from its poller", %error);
         }

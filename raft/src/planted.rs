@@ -140,9 +140,7 @@ bugs! {
     LeaderRestartIgnored,
     /// Later pages of a scan read the current state instead of the view that the first page used.
     PageOfCurrentState,
-    /// The row fetched for one condition of a command evicts the row fetched for another, so the command waits forever.
-    FetchedPushedOut,
-    /// Rows fetched for one command's conditions are reused for later commands.
+    /// The result that a job computed for one command's conditions is reused for later commands.
     FetchedOutlivesCommand,
     /// A snapshot omits the last row.
     DumpLosesRow,
@@ -239,7 +237,7 @@ impl Planted {
     /// The bugs that the simulator must find. Two are left to tests of their own: `HalvesShareFlush`, which is in
     /// the store, and [`Planted::StampOfFormerLife`], which needs a clock that restarts where the previous one
     /// ended.
-    pub const ALL: [Self; 82] = *Self::HUNTED.first_chunk().expect("HUNTED starts with the released list");
+    pub const ALL: [Self; 81] = *Self::HUNTED.first_chunk().expect("HUNTED starts with the released list");
 }
 
 bugs! {

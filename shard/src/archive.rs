@@ -35,7 +35,7 @@ where
 #[allow(clippy::large_enum_variant, reason = "it lives on the stack")]
 pub(crate) enum Aligned {
     Short(Align<[u8; SHORT_BYTES]>, usize),
-    Long(AlignedVec),
+    Long(Bytes),
 }
 
 impl Aligned {
@@ -46,9 +46,17 @@ impl Aligned {
             aligned[..bytes.len()].copy_from_slice(bytes);
             return Self::Short(aligned, bytes.len());
         }
-        let mut aligned = AlignedVec::with_capacity(bytes.len());
+        let mut aligned = AlignedVec::<16>::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
-        Self::Long(aligned)
+        Self::Long(Bytes::from_owner(aligned))
+    }
+
+    /// Returns a part of the archive without copying it, if that part is long.
+    pub(crate) fn share(&self, part: &[u8]) -> Option<Bytes> {
+        match self {
+            Self::Long(bytes) if part.len() > SHORT_BYTES => Some(bytes.slice_ref(part)),
+            _ => None,
+        }
     }
 }
 

@@ -26,9 +26,9 @@ mod plain;
 pub(crate) mod transaction;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
-#[doc(hidden)]
-pub use batch::parse_counter;
 pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
+#[doc(hidden)]
+pub use batch::{RowPart, Verdict, parse_counter};
 pub use data::Data;
 pub use head::{CommandHead, Stamp};
 #[doc(hidden)]

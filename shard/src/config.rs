@@ -116,6 +116,30 @@ impl Default for SessionLimits {
     }
 }
 
+/// One core's limits on the memory for transactions and batches. Set it with [`crate::MultiRaft::limit_memory`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryLimits {
+    /// Leaders reject `Prepare`, `Stage` and `Commit` while the core's lock tables have this size.
+    pub lock_table_bytes: usize,
+    /// The memory for optimistic locks and claims. Beyond it, each shard that has any is limited to an equal part.
+    pub optimistic_lock_bytes: usize,
+    /// The most bytes of commands that may wait for locks and pauses.
+    pub blocked_bytes: usize,
+    /// Leaders refuse a command with more writes than this, because applying it would exhaust the node.
+    pub command_writes_max: usize,
+}
+
+impl Default for MemoryLimits {
+    fn default() -> Self {
+        Self {
+            lock_table_bytes: 256 << 20,
+            optimistic_lock_bytes: 64 << 20,
+            blocked_bytes: 64 << 20,
+            command_writes_max: usize::MAX,
+        }
+    }
+}
+
 impl ShardConfig {
     /// The smallest size at which a shard is saved with this `flush_log_bytes`.
     #[doc(hidden)]

@@ -174,6 +174,8 @@ pub mod transaction;
 pub use activity::{Activity, ActivityKind};
 #[doc(hidden)]
 pub use check::CheckedState;
+#[doc(hidden)]
+pub use command::RowPart;
 #[doc(inline)]
 pub use command::transaction::Mutation;
 pub use command::{
@@ -184,6 +186,8 @@ pub use command::{
 };
 #[doc(hidden)]
 pub use compat::NODE_STOPPED;
+#[doc(hidden)]
+pub use config::MemoryLimits;
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 #[doc(hidden)]
 pub use descriptor::is_pre_split_boundary;
@@ -201,7 +205,7 @@ pub use machine::{
     check_command, is_within, only_deletes, state_machine,
 };
 #[doc(hidden)]
-pub use machine::{Compacting, Estimate, Export, FilePosition, StoreInternals};
+pub use machine::{Compacting, Estimate, Export, FilePosition, RowMemory, StoreInternals};
 pub use multi_raft::MultiRaft;
 #[doc(hidden)]
 pub use multi_raft::RaftMessages;

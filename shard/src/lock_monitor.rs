@@ -9,6 +9,7 @@
 //! would delay the core in ending the snapshot.
 
 use crate::command::transaction::{SmallBytes, Span, TransactionId};
+use crate::config::MemoryLimits;
 use crate::leader_request::{RecoveryKind, TransactionRecovery};
 use crate::outbox::{Event, TurnOutbox};
 use crate::replica_context::ReplicaContext;
@@ -21,11 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const MS: Nanos = 1_000_000;
 const CHECK_INTERVAL_NS: Nanos = 100 * MS;
 const TIMEOUT_MAX_NS: Nanos = 4_000 * MS;
-/// Leaders reject `Prepare`, `Stage` and `Commit` while their core's lock tables exceed its share of this budget.
-const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
-/// A node's budget for optimistic locks and claims. When a core exceeds its share, each of its monitored shards is
-/// limited to an equal part of that.
-const NODE_OPTIMISTIC_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of overdue locks that a core reports.
 const OVERDUE_REPORTED_MAX: usize = 16;
 
@@ -65,6 +61,7 @@ pub(crate) struct LockMonitor {
     queue: BTreeSet<(Nanos, usize)>,
     table_bytes: usize,
     optimistic_bytes: usize,
+    pub(crate) limits: MemoryLimits,
 }
 
 impl LockMonitor {
@@ -86,8 +83,9 @@ impl LockMonitor {
         }
     }
 
-    pub(crate) fn is_full(&self, table: &ReplicaTable) -> bool {
-        self.table_bytes >= NODE_TABLE_BYTES_MAX / usize::from(table.config().cores)
+    /// How much the core's lock tables may still grow.
+    pub(crate) fn room(&self) -> usize {
+        self.limits.lock_table_bytes.saturating_sub(self.table_bytes)
     }
 
     /// Schedules a turn for the replicas that are due.
@@ -111,7 +109,7 @@ impl LockMonitor {
     /// timer.
     fn update(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
-        let budget = NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores);
+        let budget = self.limits.optimistic_lock_bytes;
         let is_over_budget = self.optimistic_bytes > budget;
         let shard_budget = if is_over_budget { budget / self.by_slot.len() } else { budget };
         let (replica, config) = table.with_config(slot);

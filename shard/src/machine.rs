@@ -6,7 +6,8 @@
 //! - `state_view` pairs a view with its key range, for readers.
 //! - `memory_store` and `memory_view` are the built-in in-memory store and its read path.
 //! - `row_tree` and `stored_key` are its ordered map and key type, which the durable store's memtables use as well.
-//! - `fetched` loads the rows that a command's conditions need, for machines that keep rows on disk.
+//! - `row_memory` limits the rows of a node's memory stores.
+//! - `fetched` evaluates a command's conditions, for machines that keep rows on disk.
 //! - `export` lets a follower copy a machine's files, and `maintenance` has the types for size estimates and manual
 //!   compactions.
 //!
@@ -23,6 +24,7 @@ mod maintenance;
 mod memory_store;
 mod memory_view;
 mod planted;
+mod row_memory;
 mod row_tree;
 pub mod state_machine;
 mod state_view;
@@ -36,6 +38,8 @@ pub use fetched::Fetched;
 pub use internals::StoreInternals;
 pub use maintenance::{Compacting, Estimate};
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
+pub(crate) use row_memory::ROW_OVERHEAD_BYTES;
+pub use row_memory::RowMemory;
 pub use row_tree::RowTree;
 pub use state_machine::{
     BadPayload, CommandResult, Dump, DumpHead, Job, JobDone, Pressure, QueryResult, Rows, Stage,

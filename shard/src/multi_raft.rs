@@ -6,12 +6,15 @@
 //! - This file handles peer connections, time, and completed disk work.
 //! - `submit` takes requests from callers, and `receive` takes messages from peers.
 //! - `turn` steps each queued replica once. `steady` is the fast path for that, and for messages.
+//! - `apply` applies committed entries, and `growth` reserves memory for the results of proposed ones.
 //! - `replicas` creates and destroys replicas.
 //! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
 //! - `ownership_entries` applies the entries of merges and recoveries, and `recovery` carries out recovery orders.
 //! - `calls` has the methods that only delegate to one component.
 
+mod apply;
 mod calls;
+mod growth;
 mod ownership;
 mod ownership_entries;
 mod planted;
@@ -39,7 +42,7 @@ use crate::output::PersistToken;
 use crate::placement::Placement;
 use crate::recorders::Recorders;
 use crate::repair::Repairs;
-use crate::replica::{Fetching, OWN_WRITE, OnDurable};
+use crate::replica::{ApplyWait, OWN_WRITE, OnDurable};
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, SavedSnapshot, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
@@ -360,9 +363,10 @@ impl MultiRaft {
                 let retry_at = table.now().saturating_add(RETRY_AFTER_NS);
                 // The replica may be gone, or a leader's snapshot may have replaced the state that the job was for.
                 if let Some(slot) = table.slot_of(shard, replica)
-                    && matches!(table[slot].work.fetching, Some(Fetching::Running(running)) if running == token)
+                    && matches!(table[slot].work.apply_wait, Some(ApplyWait::Fetching(running)) if running == token)
                 {
-                    table[slot].work.fetching = done.err().map(|why| Fetching::Failed { why, retry_at });
+                    table[slot].work.apply_wait =
+                        done.err().map(|why| ApplyWait::FetchFailed { why, retry_at });
                     table.touch(slot);
                 }
             }

@@ -118,6 +118,8 @@ pub(crate) struct TurnOutbox {
     pub(crate) disk_room: Option<u64>,
     /// The last shard whose snapshot exceeded `disk_room`, and the snapshot's size.
     pub(crate) out_of_room: Option<(ShardId, u64)>,
+    /// The size of the values that the entry being applied has produced beyond its own bytes.
+    pub(crate) computed_bytes: usize,
     pub(crate) callers: Callers,
     pub(crate) read_budget: ReadBudget,
     pub(crate) stats: Stats,

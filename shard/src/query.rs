@@ -79,6 +79,14 @@ pub struct Versioned {
     pub value: Bytes,
 }
 
+impl Versioned {
+    /// A row of which only the version was read.
+    #[doc(hidden)]
+    pub fn without_value(version: u64) -> Self {
+        Self { version, value: Bytes::new() }
+    }
+}
+
 /// One row of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {

@@ -39,4 +39,4 @@ pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
 pub(crate) use members::{ChangeAttempt, RequestedChange, encode_newcomers};
 pub(crate) use state::{ADMIN_VERSION, Lifecycle, OWN_WRITE, OnDurable, Replica};
-pub(crate) use work::{Fetching, OwnRecord};
+pub(crate) use work::{ApplyWait, OwnRecord};

@@ -342,11 +342,12 @@ pub enum BusyReason {
     DiskFull = 2,
     /// A leadership transfer of the shard is in progress.
     Transfer = 3,
-    /// The send queue of the connection to the leader is full.
+    /// The send queue of the connection to the leader is full, or the node's memory for remote clients is.
     Transport = 4,
     /// An earlier membership change, or the new leader's first entry, is not committed yet.
     MemberChange = 5,
-    /// The memory for unflushed data is exhausted. State machines are flushing as fast as the disk allows.
+    /// The memory for unflushed data is exhausted. State machines are flushing as fast as the disk allows. With
+    /// the memory store, the node has no room for more rows until some are deleted.
     WriteBuffer = 6,
     /// Too many scans of more than one page are in progress.
     Views = 7,
@@ -369,7 +370,9 @@ impl fmt::Display for BusyReason {
             Self::Transfer => "the shard's leadership is being transferred",
             Self::Transport => "too much data is waiting to be sent",
             Self::MemberChange => "another membership change of the shard is in progress",
-            Self::WriteBuffer => "the write buffer is full until more of it is flushed to SSTables",
+            Self::WriteBuffer => {
+                "the write buffer is full until more of it is flushed, or the memory store is full"
+            }
             Self::Views => "too many scans hold views of the shards' state",
             Self::LogMemory => "the memory for logs, locks or results of exactly-once writes is full",
             Self::LogSpace => "the WAL is too large and cannot be truncated until shards are flushed",

@@ -2,7 +2,7 @@
 
 use floe_raft::Nanos;
 use floe_shard::changes::WatchLimits;
-use floe_shard::{BatchLimits, SessionLimits, ShardConfig};
+use floe_shard::{BatchLimits, MemoryLimits, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 
 /// The highest allowed value of K, the limit on a WAL's frames in flight. Segment headers record this maximum, and
@@ -21,6 +21,8 @@ pub struct CoreTuning {
     pub sessions: SessionLimits,
     /// Limits on the changes that are buffered for watches. `buffer_bytes` applies to the whole node.
     pub watch: WatchLimits,
+    /// This core's share of the memory that no setting names.
+    pub memory: CoreMemory,
     /// The WAL's settings. `bytes_max` is this core's share of the node's limit.
     pub wal: WalSettings,
     /// The WAL is sealed after this long without a write.
@@ -32,6 +34,33 @@ pub struct CoreTuning {
     pub turn_requests_max: usize,
     /// While many writes are in flight, new ones are held back for at most this long to form a larger batch.
     pub write_wait_ns_max: Nanos,
+}
+
+/// One core's limits on the memory for requests and transactions. The defaults are those of a large node.
+#[derive(Clone, Copy, Debug)]
+pub struct CoreMemory {
+    /// The limits that the replicas enforce.
+    pub transactions: MemoryLimits,
+    /// The size of the long commands in flight, wherever they wait: for a leader, a lock, a peer or the log.
+    pub command_bytes: usize,
+    /// The memory for the long polls of watches.
+    pub poll_bytes: usize,
+    /// Rows for peers are rejected while the core's send queues have this size together.
+    pub peer_bytes: usize,
+    /// The memory for the large reads that are in progress on other threads.
+    pub large_read_bytes: usize,
+}
+
+impl Default for CoreMemory {
+    fn default() -> Self {
+        Self {
+            transactions: MemoryLimits::default(),
+            command_bytes: 128 << 20,
+            poll_bytes: 64 << 20,
+            peer_bytes: 128 << 20,
+            large_read_bytes: 512 << 20,
+        }
+    }
 }
 
 /// Optimizations that are not settings. Nodes use the defaults, and the simulator varies them.
@@ -77,6 +106,7 @@ impl Default for CoreTuning {
             limits: BatchLimits::default(),
             sessions: SessionLimits::default(),
             watch: WatchLimits::default(),
+            memory: CoreMemory::default(),
             wal: WalSettings::default(),
             seal_after_ns: 10_000_000,
             frame_gap_ns: 1_000_000,

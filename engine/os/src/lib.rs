@@ -10,6 +10,7 @@
 pub mod clock;
 pub mod counter;
 pub mod environment;
+pub mod large_reads;
 pub mod latency;
 pub mod log_throttle;
 pub mod open_files;

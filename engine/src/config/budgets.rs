@@ -6,25 +6,32 @@
 //! application assigns a different value to the field, it counts as explicitly set.
 //!
 //! Two budgets are also derived if they were not set at all, because a fixed default would throttle a large node: the
-//! WAL follows the write buffer, and the open SSTables follow the process's limit.
+//! WAL follows the write buffer, and the open SSTables follow the process's limit. Conversely, a memory budget that was
+//! not set is lowered if its default would exhaust a small node.
 
 use std::collections::BTreeMap;
 
+use super::memory::MemoryPlan;
 use super::value::ValueError;
-use super::{Setting, Settings};
+use super::{Setting, Settings, Store};
 
 const MIB: u64 = 1 << 20;
 const WRITE_BUFFER: &str = "store.write_buffer_bytes";
 const LOG_MEMORY: &str = "log_memory_bytes";
+const CACHE: &str = "store.cache_bytes";
+const WATCH_BUFFER: &str = "watch.buffer_bytes";
+const SESSIONS: &str = "sessions.core_bytes_max";
 const WAL: &str = "wal.bytes_max";
 const OPEN_FILES: &str = "store.open_files_max";
 const CLIENTS: &str = "clients_max";
 const COMPACTORS: &str = "store.compactors";
 
-/// The memory budgets, each with its share out of [`PARTS`]. The rest is left for queues, threads and the
-/// allocator.
-const SHARES: [(&str, u64); 3] = [(WRITE_BUFFER, 4), (LOG_MEMORY, 2), ("store.cache_bytes", 7)];
-const PARTS: u64 = 16;
+/// The memory budgets, each with its number of parts. They divide what the [`MemoryPlan`] leaves.
+const SHARES: [(&str, u64); 3] = [(WRITE_BUFFER, 8), (LOG_MEMORY, 4), (CACHE, 14)];
+/// One more than the shares, because committed entries may overfill the write buffer by an eighth.
+const PARTS: u64 = 27;
+/// A part is at most `memory_bytes` divided by this.
+const PARTS_PER_MEMORY: u64 = 32;
 /// Caps the write buffer at 8 GiB per TiB of disk. A larger one would save few writes and make restarts slow.
 const DISK_PER_WRITE_BUFFER: u64 = 128;
 const WRITE_BUFFER_MAX: [u64; 2] = [256 * MIB, 16_384 * MIB];
@@ -46,6 +53,8 @@ pub(crate) struct MachineResources {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Budgets {
     pub(super) memory_bytes: Option<u64>,
+    /// What an automatic `memory_bytes` stands for on this machine, once the budgets are resolved.
+    automatic_bytes: Option<u64>,
     /// The budgets that were set by name. The value is true if the budget was set to "auto".
     named: BTreeMap<&'static str, bool>,
 }
@@ -65,7 +74,7 @@ impl Setting {
 
     /// Whether this is a budget that is "auto" and has not been resolved yet.
     pub(super) fn is_auto(&self, settings: &Settings) -> bool {
-        let Budgets { memory_bytes, named } = &settings.budgets;
+        let Budgets { memory_bytes, named, .. } = &settings.budgets;
         named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.depends_on_memory())
             && self.has_default_number(settings)
     }
@@ -102,33 +111,106 @@ impl Settings {
 
     /// Resolves the budgets that are "auto" to numbers. They share the memory that explicitly set budgets leave.
     pub(crate) fn fit_budgets(&mut self, machine: MachineResources) {
-        // By default, leave half of the memory to the page cache, which holds compressed blocks.
-        let memory = self.budgets.memory_bytes.unwrap_or(machine.memory_bytes / 2);
-        let (auto, set): (Vec<_>, Vec<_>) =
-            SHARES.into_iter().partition(|(name, _)| budget(name).is_auto(self));
-        let mut bytes_left = memory;
-        let mut parts_left = PARTS;
-        for (name, share) in set {
-            bytes_left = bytes_left.saturating_sub(budget(name).number_in(self));
-            parts_left -= share;
-        }
-        // The size of one share. It never grows beyond its normal size when an explicit budget is small.
-        let part = (bytes_left / parts_left).min(memory / PARTS);
-
-        let buffer_max =
-            (machine.disk_bytes / DISK_PER_WRITE_BUFFER).clamp(WRITE_BUFFER_MAX[0], WRITE_BUFFER_MAX[1]);
-        let log_min = (self.config.flush_bytes_min() as u64).saturating_mul(2 * u64::from(self.config.cores));
-        for (name, share) in auto {
-            let bytes_max = if name == WRITE_BUFFER { buffer_max } else { u64::MAX };
-            let bytes_min = if name == LOG_MEMORY { log_min } else { 8 * MIB };
-            let whole_mib = (share * part).min(bytes_max) / MIB;
-            self.resolve_if_auto(name, (whole_mib * MIB).max(bytes_min));
-        }
+        // The durable store leaves half of the memory to the page cache, which holds compressed blocks.
+        let quarters = if self.config.store == Store::Memory { 3 } else { 2 };
+        self.budgets.automatic_bytes = Some(machine.memory_bytes / 4 * quarters);
+        let plan = self.memory_plan();
+        self.fit_memory(&plan, machine.disk_bytes);
         self.fit_wal(machine.disk_bytes);
 
-        self.resolve_if_auto(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
+        let clients_max = (machine.open_files.saturating_sub(1024) / 3).min(plan.clients_max());
+        self.resolve_if_auto(CLIENTS, clients_max.clamp(128, 65_536));
         self.fit_open_files(machine.open_files, machine.node_files);
         self.resolve_if_auto(COMPACTORS, (machine.cpus as u64 / 2).clamp(2, 32));
+    }
+
+    pub(crate) fn explicit_memory_bytes(&self) -> Option<u64> {
+        self.budgets.memory_bytes
+    }
+
+    /// The limits that follow from `memory_bytes`. Before the budgets are resolved, "auto" stands for a large node.
+    pub(crate) fn memory_plan(&self) -> MemoryPlan {
+        let memory_bytes = self.budgets.memory_bytes.or(self.budgets.automatic_bytes);
+        MemoryPlan::new(memory_bytes.unwrap_or(1 << 40), self.config.cores.max(1))
+    }
+
+    fn fit_memory(&mut self, plan: &MemoryPlan, disk_bytes: u64) {
+        // The size of one part. It never grows beyond its normal size when an explicit budget is small.
+        let unplanned_bytes = plan.memory_bytes - plan.planned_bytes;
+        let normal_part = (unplanned_bytes / PARTS).min(plan.memory_bytes / PARTS_PER_MEMORY);
+        let log_min = (self.config.flush_bytes_min() as u64).saturating_mul(2 * u64::from(self.config.cores));
+        let within_bounds = |name: &str, bytes: u64| match name {
+            LOG_MEMORY => (bytes / MIB * MIB).max(log_min),
+            _ => (bytes / MIB * MIB).max(8 * MIB),
+        };
+
+        // Files from `floe config` name the first two with their defaults, so only another value is a choice.
+        for (name, bytes) in [(WATCH_BUFFER, plan.watch_bytes), (SESSIONS, plan.core_session_bytes)] {
+            if budget(name).has_default_number(self) {
+                self.lower(name, bytes / MIB * MIB);
+            }
+        }
+        let (auto, fixed): (Vec<_>, Vec<_>) =
+            SHARES.into_iter().partition(|(name, _)| budget(name).is_auto(self));
+        let mut bytes_left = unplanned_bytes.saturating_sub(self.bytes_beyond(plan));
+        let mut parts_left = PARTS;
+        for (name, share) in fixed {
+            if budget(name).is_unset(self) {
+                self.lower(name, within_bounds(name, share * normal_part));
+            }
+            bytes_left = bytes_left.saturating_sub(self.peak_bytes(name));
+            parts_left -= share + u64::from(name == WRITE_BUFFER);
+        }
+
+        let part = (bytes_left / parts_left.max(1)).min(normal_part);
+        let buffer_max = (disk_bytes / DISK_PER_WRITE_BUFFER).clamp(WRITE_BUFFER_MAX[0], WRITE_BUFFER_MAX[1]);
+        for (name, share) in auto {
+            // The cache comes last, and makes up for a budget that was raised to its minimum.
+            let bytes_max = if name == WRITE_BUFFER { buffer_max } else { bytes_left };
+            self.resolve(name, within_bounds(name, (share * part).min(bytes_max)));
+            bytes_left = bytes_left.saturating_sub(self.peak_bytes(name));
+        }
+    }
+
+    /// The most memory that one of the three budgets takes.
+    fn peak_bytes(&self, name: &str) -> u64 {
+        let bytes = budget(name).number_in(self);
+        if name == WRITE_BUFFER { bytes.saturating_add(bytes / 8) } else { bytes }
+    }
+
+    /// How much more the settings allow for watches and client sessions than the plan does.
+    fn bytes_beyond(&self, plan: &MemoryPlan) -> u64 {
+        let watches = budget(WATCH_BUFFER).number_in(self).saturating_sub(plan.watch_bytes);
+        let sessions = budget(SESSIONS).number_in(self).saturating_sub(plan.core_session_bytes);
+        watches.saturating_add(sessions.saturating_mul(self.config.cores.into()))
+    }
+
+    /// The limit on the rows of the memory store, which takes the place of the write buffer and the cache. A quarter is
+    /// left for the old versions of the rows that change while a shard is being saved.
+    pub(crate) fn row_bytes_max(&self) -> u64 {
+        let plan = self.memory_plan();
+        let others =
+            (plan.planned_bytes + self.bytes_beyond(&plan)).saturating_add(self.peak_bytes(LOG_MEMORY));
+        let bytes = plan.memory_bytes.saturating_sub(others) + plan.snapshot_bytes;
+        (bytes / 4 * 3).max(plan.memory_bytes / 8)
+    }
+
+    /// The sum of all limits on memory. It exceeds `memory_bytes` only if budgets are set explicitly, or if there are too
+    /// many cores for it.
+    pub(crate) fn memory_bound(&self) -> u64 {
+        let plan = self.memory_plan();
+        let store_bytes = match self.config.store {
+            Store::Lsm(_) => self.peak_bytes(WRITE_BUFFER).saturating_add(self.peak_bytes(CACHE)),
+            Store::Memory => (self.row_bytes_max() / 3 * 4).saturating_sub(plan.snapshot_bytes),
+        };
+        let parts = [plan.planned_bytes, self.bytes_beyond(&plan), self.peak_bytes(LOG_MEMORY), store_bytes];
+        parts.into_iter().fold(0, u64::saturating_add)
+    }
+
+    fn lower(&mut self, name: &str, number: u64) {
+        if number < budget(name).number_in(self) {
+            self.resolve(name, number);
+        }
     }
 
     /// `disk_bytes` is 0 if the disk reports no size.
@@ -198,22 +280,54 @@ mod tests {
         assert_eq!(settings.get(WRITE_BUFFER).unwrap(), "auto");
         assert_eq!(fitted(settings.clone(), &[], LARGE), "8 GiB, 56 GiB, 16 GiB, 10 GiB, 65536, 32");
         let small = MachineResources { memory_bytes: 512 << 20, cpus: 1, open_files: 1024, ..LARGE };
-        assert_eq!(fitted(settings, &[("cores", "8")], small), "64 MiB, 112 MiB, 64 MiB, 512 MiB, 256, 2");
+        assert_eq!(fitted(settings, &[("cores", "8")], small), "22 MiB, 8 MiB, 64 MiB, 512 MiB, 256, 2");
     }
 
     #[test]
     fn memory_bytes_is_divided_among_budgets_not_set_explicitly() {
         let all = ("memory_bytes", "1GiB");
         let mut settings = Settings::default();
-        assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 65536, 2");
+        assert_eq!(fitted(settings.clone(), &[all], LARGE), "168 MiB, 295 MiB, 84 MiB, 512 MiB, 65536, 2");
         for changes in [[all, (LOG_MEMORY, "512MiB")], [(LOG_MEMORY, "512MiB"), all]] {
             assert_eq!(
                 fitted(settings.clone(), &changes, LARGE),
-                "146 MiB, 255 MiB, 512 MiB, 512 MiB, 65536, 2"
+                "20 MiB, 35 MiB, 512 MiB, 512 MiB, 65536, 2"
             );
         }
         settings.config.log_memory_bytes = 16 << 20;
-        assert_eq!(fitted(settings, &[all], LARGE), "256 MiB, 448 MiB, 16 MiB, 512 MiB, 65536, 2");
+        assert_eq!(fitted(settings, &[all], LARGE), "168 MiB, 295 MiB, 16 MiB, 512 MiB, 65536, 2");
+    }
+
+    #[test]
+    fn all_budgets_together_stay_within_memory_bytes() {
+        for mib in [128, 200, 384, 512, 1 << 10, 5 << 10, 1 << 20] {
+            for cores in [1, 2, 16, 64].into_iter().filter(|cores| cores * 128 <= mib) {
+                for store in ["lsm", "memory"] {
+                    let mut settings = Settings::default();
+                    for (name, value) in
+                        [("memory_bytes", &*format!("{mib}MiB")), ("cores", &cores.to_string())]
+                    {
+                        settings.set(name, value).unwrap();
+                    }
+                    settings.set("store.kind", store).unwrap();
+                    settings.fit_budgets(LARGE);
+                    let bound_mib = settings.memory_bound() >> 20;
+                    assert!(
+                        bound_mib <= mib,
+                        "{bound_mib} of {mib} MiB, with {cores} cores and the store {store}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn default_budgets_are_lowered_on_a_small_machine_unless_they_are_named() {
+        let small = MachineResources { memory_bytes: 1 << 30, ..LARGE };
+        assert!(fitted(Settings::default(), &[], small).starts_with("78 MiB, 64 MiB, 39 MiB,"));
+        assert_eq!(resolved(WRITE_BUFFER, &[(WRITE_BUFFER, "256MiB")], small), "256 MiB");
+        assert_eq!(resolved(WATCH_BUFFER, &[], small), "14 MiB");
+        assert_eq!(resolved(WATCH_BUFFER, &[(WATCH_BUFFER, "50MiB")], small), "50 MiB");
     }
 
     /// Returns one setting of a node with these changes to the defaults.

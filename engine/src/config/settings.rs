@@ -222,7 +222,7 @@ impl Settings {
     /// Derives the settings of a single core, dividing the node-wide budgets by the number of cores.
     pub(crate) fn core_tuning(&self) -> CoreTuning {
         let config = &self.config;
-        let mut core = self.core.clone();
+        let mut core = CoreTuning { memory: self.memory_plan().core, ..self.core.clone() };
         let shard = &mut core.shard;
         shard.raft.election_timeout_min_ns = nanos(config.election_timeout_min);
         shard.raft.election_timeout_max_ns = nanos(config.election_timeout_max);

@@ -101,7 +101,7 @@ table! {
     /// bursts, but increases queueing delay and memory use.
     "requests_max": [config.requests_max], Count, 1..=1 << 24, AtStart;
     /// Maximum concurrent remote clients; further clients are rejected. Each uses a file descriptor. "auto" is derived
-    /// from the open file limit.
+    /// from the open file limit and `memory_bytes`.
     "clients_max": [config.clients_max], Count, 0..=65_536, Live;
     /// Maximum bytes queued for one core of another node. Frames beyond this are dropped and sent again later.
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
@@ -113,15 +113,15 @@ table! {
     /// `flush_log_bytes`. A log smaller than half of the shard's state is still kept for them. A large shard flushes
     /// when its log reaches half of its state or this size, so a lower value saves memory but causes more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
-    /// Total memory for the node. It is divided among whichever of the write buffer, the cache and the in-memory Raft
-    /// logs are not set explicitly. Queues can use more under overload. "auto" = only the budgets set to "auto" are
-    /// sized, to fit half of the machine's memory or of the cgroup's limit.
+    /// The bound on the node's memory, including its clients, peers, snapshots and watches. Every limit that is not set
+    /// explicitly is a share of it. "auto" = half of the machine's memory or of the cgroup's limit, or three quarters
+    /// with the memory store; only the budgets set to "auto" then grow beyond their defaults.
     "memory_bytes": [budgets.memory_bytes], Bytes, 128 * MIB..=ANY, AtStart;
     /// Memory for the Raft logs of all shards; at least twice `flush_log_bytes` per core. Each core has an equal share,
     /// and borrows what the others aren't using. When half of it is used, slow followers must catch up from snapshots.
     /// When it is exhausted, writes are rejected as busy. Shards are also saved so that the log which a restart replays
     /// fits into it.
-    /// "auto" = an eighth of `memory_bytes`.
+    /// "auto" = up to an eighth of `memory_bytes`.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
     /// The file with the CAs trusted to issue peer and client certificates, and their revocation lists. "off" = no TLS.
@@ -186,11 +186,11 @@ table! {
     /// shard writes the whole table.
     "sessions.shard_bytes_max": [core.sessions.shard_bytes_max], Bytes, 64 * KIB..=32 * MIB, Live;
     /// Memory for the session tables of all shards of a core. When it is exhausted, the shards that the core leads
-    /// reject exactly-once writes as busy, except those that free older results.
+    /// reject exactly-once writes as busy, except those that free older results. The default is lowered on a small node.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
     /// Memory for the recent changes of all watched shards of this node. Beyond it the oldest changes are evicted, and
-    /// a consumer that still needs them gets a gap.
+    /// a consumer that still needs them gets a gap. The default is lowered on a small node.
     "watch.buffer_bytes": [core.watch.buffer_bytes], Bytes, 64 * KIB..=ANY, Live;
     /// A shard keeps recording changes for this long after a watch's last request, so that the consumer can resume.
     "watch.keep_for": [core.watch.keep_for_ns], Time, 1000 * MS..=ANY, Live;
@@ -243,11 +243,11 @@ table! {
     /// Memory for memtables. When it is half full, the shards with the largest memtables are flushed. Writes are
     /// throttled from five eighths, and rejected as busy when it is full. Allow 256 KiB for each shard that receives
     /// writes, or flushes will produce tiny SSTables.
-    /// "auto" = a quarter of `memory_bytes`. Beyond 256 MiB it is at most 8 GiB per TiB of the disk, and 16 GiB.
+    /// "auto" = up to a quarter of `memory_bytes`. Beyond 256 MiB it is at most 8 GiB per TiB of the disk, and 16 GiB.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
     /// Memory for the block cache. Filters and indexes use up to three quarters of it. With a larger cache, fewer reads
     /// go to disk.
-    /// "auto" = seven sixteenths of `memory_bytes`.
+    /// "auto" = up to seven sixteenths of `memory_bytes`.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
     /// Maximum SSTable files kept open. With a higher limit, fewer reads have to open a file. If it is not set, it is
     /// a quarter of the open file limit that is left after `clients_max` and the cores, from 256 to 65,536.

@@ -9,15 +9,20 @@
 use crate::mailbox::Mailbox;
 use crossbeam_queue::SegQueue;
 use floe_directory::calls::DiskExecutor;
+use floe_os::large_reads::ReadPlaces;
 use floe_os::pool::Pool;
 use floe_os::vfs::DataPath;
 use floe_wal::disk::{DiskCall, DiskResult, OpId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, fence};
 
 /// A completed call.
 pub(super) struct CompletedCall {
     pub(super) op: OpId,
     pub(super) result: DiskResult,
+    /// A read keeps its places until the core has taken its rows.
+    _places: Option<ReadPlaces>,
 }
 
 /// The background threads of one core.
@@ -32,6 +37,8 @@ struct Shared {
     disk: DiskExecutor,
     done: SegQueue<CompletedCall>,
     mailbox: Arc<Mailbox>,
+    /// Whether the core has stopped taking results.
+    is_abandoned: AtomicBool,
 }
 
 /// A class of calls that has its own thread pool.
@@ -101,7 +108,9 @@ impl Background {
     pub(super) fn new(name: &str, root: &DataPath, mailbox: &Arc<Mailbox>) -> Self {
         let pools = CallClass::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
         let disk = DiskExecutor::new(root);
-        Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
+        let shared =
+            Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox), is_abandoned: false.into() };
+        Self { pools, shared: Arc::new(shared) }
     }
 
     /// Records the size of a turn's WAL writes, including direct ones, in order to pace segment preallocation.
@@ -116,9 +125,17 @@ impl Background {
     /// Submits a call.
     pub(super) fn start_call(&self, op: OpId, call: DiskCall) {
         let shared = Arc::clone(&self.shared);
-        self.pools[CallClass::of(&call) as usize].run_or_block(move || {
+        let class = CallClass::of(&call);
+        self.pools[class as usize].run_or_block(move || {
             let _guard = AbortOnPanic;
-            shared.done.push(CompletedCall { op, result: shared.disk.execute(call) });
+            let (result, _places) = if let CallClass::Read = class {
+                let (result, places) = shared.mailbox.large_reads.run(|| shared.disk.execute(call));
+                (result, Some(places))
+            } else {
+                (shared.disk.execute(call), None)
+            };
+            shared.done.push(CompletedCall { op, result, _places });
+            shared.discard_if_abandoned();
             shared.mailbox.wake();
         });
     }
@@ -134,8 +151,19 @@ impl Background {
     }
 }
 
+impl Shared {
+    /// Drops the results that nobody will take, because other reads may be waiting for their places.
+    fn discard_if_abandoned(&self) {
+        // This orders a thread's result against the flag, so that either that thread or the core discards it.
+        fence(SeqCst);
+        while self.is_abandoned.load(SeqCst) && self.done.pop().is_some() {}
+    }
+}
+
 impl Drop for Background {
     fn drop(&mut self) {
+        self.shared.is_abandoned.store(true, SeqCst);
+        self.shared.discard_if_abandoned();
         self.shared.disk.stop_waiting();
         for pool in &self.pools {
             pool.finish();

@@ -148,6 +148,7 @@ impl CoreHost {
                 Control::Status(reply) => self.status_requests.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
                     self.admission.tune(&tuning);
+                    self.mailbox.large_reads.limit(tuning.memory.large_read_bytes);
                     self.inputs.push(Input::Tune(tuning));
                 }
                 Control::Shutdown => {

@@ -41,6 +41,7 @@ pub(super) struct NodeParts {
     pub entry: NodeIdentity,
     pub disk: Arc<DiskSpace>,
     tuning: CoreTuning,
+    coordinator_bytes: usize,
     pub checkpoints: Arc<CheckpointFiles>,
 }
 
@@ -55,9 +56,11 @@ impl NodeParts {
         let config = &settings.config;
         let descriptors = entry.cluster_state.setup.founding.descriptors();
         let cells = ReadCells::new(config.node, random(), &descriptors);
-        if let Store::Lsm(store) = &config.store {
-            cells.views.set_snapshot_budget(store.write_buffer_bytes);
-        }
+        let plan = settings.memory_plan();
+        cells.views.set_snapshot_budget(match &config.store {
+            Store::Lsm(store) => plan.snapshot_bytes.min(store.write_buffer_bytes),
+            Store::Memory => plan.snapshot_bytes,
+        });
         Self {
             dir: dir.clone(),
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
@@ -72,6 +75,7 @@ impl NodeParts {
             node_budgets: Arc::default(),
             dial_pool: Arc::default(),
             tuning: settings.core_tuning(),
+            coordinator_bytes: plan.coordinator_bytes,
             entry,
         }
     }
@@ -100,6 +104,7 @@ impl NodeParts {
             cells: node.cells.clone(),
         })));
         let service = Service::new(cores.clone(), node.cluster_state.clone(), start, self.metrics[0].clone());
+        service.coordinator().limit_memory(self.coordinator_bytes);
         let service = node.transactions.get_or_init(|| Arc::new(service)).clone();
 
         let files = self.checkpoints.clone();

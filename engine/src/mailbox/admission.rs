@@ -28,7 +28,6 @@ mod batch_windows;
 mod load_shedder;
 mod pacer;
 
-pub(crate) use self::backlog::BACKLOG_BYTES_MAX;
 pub(crate) use self::load_shedder::{Arrival, LoadShedder};
 
 use self::backlog::Backlog;
@@ -53,6 +52,7 @@ pub(crate) struct WriteAdmission {
     pacer: WritePacer,
     /// The maximum number of requests taken from the mailbox in one turn.
     posts_max: usize,
+    backlog_bytes_max: usize,
 }
 
 impl WriteAdmission {
@@ -62,11 +62,13 @@ impl WriteAdmission {
             backlog: Backlog::default(),
             pacer: WritePacer::new(tuning.write_wait_ns_max),
             posts_max: tuning.turn_requests_max,
+            backlog_bytes_max: tuning.memory.command_bytes / 2,
         }
     }
 
     pub(crate) fn tune(&mut self, tuning: &CoreTuning) {
         self.posts_max = tuning.turn_requests_max;
+        self.backlog_bytes_max = tuning.memory.command_bytes / 2;
         self.pacer.wait_ns_max = tuning.write_wait_ns_max;
     }
 
@@ -98,7 +100,11 @@ impl WriteAdmission {
     /// must reject the rest.
     pub(crate) fn accept(&mut self, now: Nanos, posting: &Posting, room: usize) -> usize {
         let offered = posting.count();
-        let count = if posting.is_write() && self.backlog.is_full() { 0 } else { offered.min(room) };
+        let count = if posting.is_write() && self.backlog.is_full(self.backlog_bytes_max) {
+            0
+        } else {
+            offered.min(room)
+        };
         if count < offered {
             self.controller.on_bound_reached(now);
         }

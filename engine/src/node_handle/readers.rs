@@ -159,13 +159,13 @@ impl ReadPermit {
     fn read(mut self, post: Post, state: StateView, mailbox: &Mailbox) {
         let Op::Read { query, .. } = &post.request else { unreachable!("only a read is given a view") };
         let views = &self.readers.cells.views;
-        let answer = match query {
+        let (answer, _places) = mailbox.large_reads.run(|| match query {
             _ if clock::now() >= post.deadline => Ok(Reply::Refused(Refusal::DeadlinePassed)),
             Query::Get { key } => state.view.get(key).map(Reply::Value),
             Query::Scan { .. } => {
                 state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page.into()))
             }
-        };
+        });
         if answer.is_ok() {
             self.readers.cells.served.count_request(&post.request);
         }

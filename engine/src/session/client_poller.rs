@@ -198,7 +198,16 @@ impl ClientConnection {
         let mut frames = Vec::new();
         self.session.record_heard(began);
         for _ in 0..bytes_max / buffer.len() {
+            let was_in_long_frame = self.reader.long_frame().is_some();
             let read = self.reader.read(&self.session.socket, buffer, &mut frames);
+            if was_in_long_frame && !frames.is_empty() {
+                self.session.end_long_frame();
+            }
+            if let Some(progress) = self.reader.long_frame()
+                && self.session.on_long_frame(progress, began)
+            {
+                self.reader.allocate_body();
+            }
             // Frames that precede a read error are still handled.
             let handled = frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began));
             let reason = match (handled, read) {

@@ -63,9 +63,29 @@ pub(crate) struct FrameReader {
     body: Option<(FrameHead, FrameKind, AlignedVec)>,
 }
 
+/// How much of a frame's body has arrived.
+#[derive(Clone, Copy)]
+pub(super) struct FrameProgress {
+    pub(super) len: usize,
+    pub(super) received: usize,
+}
+
 impl FrameReader {
     pub(crate) fn new(cipher: Option<Cipher>) -> Self {
         Self { cipher, ..Self::default() }
+    }
+
+    /// The progress of the incomplete frame, if it is longer than [`BUFFER_BYTES`].
+    pub(super) fn long_frame(&self) -> Option<FrameProgress> {
+        let (head, _, body) = self.body.as_ref().filter(|(head, ..)| head.body_len() > BUFFER_BYTES)?;
+        Some(FrameProgress { len: head.body_len(), received: body.len() })
+    }
+
+    /// Allocates the whole body of the incomplete frame. Growing it in steps could take twice as much.
+    pub(super) fn allocate_body(&mut self) {
+        if let Some((head, _, body)) = &mut self.body {
+            body.reserve_exact(head.body_len() - body.len());
+        }
     }
 
     /// Reads from the socket once, using `buffer`, and appends all complete frames to `frames`. Frames that precede

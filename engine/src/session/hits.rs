@@ -12,6 +12,7 @@ use std::ops::Range;
 
 /// The space that is reserved in advance for each value.
 const VALUE_BYTES_EXPECTED: usize = 128;
+const BYTES_MAX: usize = 1 << 20;
 
 /// The result of one get.
 pub(crate) enum Hit {
@@ -31,12 +32,25 @@ pub(crate) struct Hits {
     /// The replies to those gets of transactions whose values are too long for a short row.
     pub(super) long_replies: Vec<(Ticket, Reply)>,
     values: Vec<u8>,
+    /// The size of the values that are not in that buffer.
+    owned_bytes: usize,
 }
 
 impl Hits {
     pub(crate) fn with_capacity(gets: usize) -> Self {
         let values = Vec::with_capacity(gets * VALUE_BYTES_EXPECTED);
-        Self { all: Vec::with_capacity(gets), unlocked: Vec::new(), long_replies: Vec::new(), values }
+        Self {
+            all: Vec::with_capacity(gets),
+            unlocked: Vec::new(),
+            long_replies: Vec::new(),
+            values,
+            owned_bytes: 0,
+        }
+    }
+
+    /// Whether the results should be passed to the session now, which rejects those that it has no room for.
+    pub(crate) fn is_full(&self) -> bool {
+        self.values.len() + self.owned_bytes >= BYTES_MAX
     }
 
     /// Reads a key and adds the result. Returns false if the view cannot read it without blocking.
@@ -70,7 +84,11 @@ impl Hits {
         let start = self.values.len();
         let copied = view.append_now(key, &mut self.values);
         let copied = copied.map(|version| Hit::Copied { version, value: start..self.values.len() });
-        copied.or_else(|| view.get_now(key).map(Hit::Owned))
+        copied.or_else(|| {
+            let row = view.get_now(key)?;
+            self.owned_bytes += row.as_ref().map_or(0, |row| row.value.len());
+            Some(Hit::Owned(row))
+        })
     }
 
     /// Returns the version and the value that a get has found.

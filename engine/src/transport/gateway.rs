@@ -30,6 +30,7 @@ pub(crate) use self::permit::{Permit, PermitError};
 use crate::mailbox::Control;
 use crate::node_handle::NodeHandle;
 use crate::session::client_poller::PollerHandle;
+use crate::session::memory::ClientMemory;
 use crate::session::{Session, SessionError};
 use crate::tls::Keyring;
 use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
@@ -79,6 +80,7 @@ pub struct Gateway {
     /// Whether commands are batches of a built-in store, whose keys the gateway can inspect.
     commands_are_batches: bool,
     sessions: Mutex<Sessions>,
+    memory: Arc<ClientMemory>,
     /// Threads for work that takes time but never blocks.
     helpers: Arc<Pool>,
     /// Threads that serve info requests, which may block.
@@ -151,7 +153,9 @@ impl Gateway {
         tuner: Arc<Tuner>,
         keyring: Option<Arc<Keyring>>,
     ) -> Arc<Self> {
+        let plan = tuner.settings().memory_plan();
         Arc::new(Self {
+            memory: ClientMemory::new(plan.client_bytes, plan.frame_bytes),
             commands_are_batches: is_built_in(&shared.cluster_state.setup.machine),
             node: own.node,
             boot_epoch: own.boot_epoch,
@@ -228,8 +232,14 @@ impl Gateway {
         }
 
         sessions.opened += 1;
-        let session =
-            Session::new(sessions.opened, socket, cipher, hello.protocol(), Arc::clone(&poller_handle));
+        let session = Session::new(
+            sessions.opened,
+            socket,
+            cipher,
+            hello.protocol(),
+            Arc::clone(&poller_handle),
+            &self.memory,
+        );
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
@@ -282,6 +292,7 @@ impl Gateway {
         for poller_handle in self.sessions.lock().pollers.values() {
             poller_handle.close();
         }
+        self.memory.close();
         self.helpers.close();
         self.status_threads.close();
         self.checkers.close();

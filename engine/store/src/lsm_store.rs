@@ -7,7 +7,7 @@
 //!
 //! A conditional write may need a row from disk. For example, suppose that a command requires key `k` to have
 //! version 7. If neither the memtables nor the caches know `k` (`cached_reads.rs`), `apply` returns `Pending` without
-//! changing anything. A background job then reads `k`, and the command is applied again with the result
+//! changing anything. A background job then evaluates the condition, and the command is applied again with the result
 //! ([`Fetched`]).
 
 mod cached_reads;
@@ -187,7 +187,7 @@ impl LsmStore {
         if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
-        let sums = match self.evaluate_conditions(batch) {
+        let sums = match self.evaluate_conditions(at, batch) {
             Ok(sums) => sums,
             Err(result) => return result,
         };
@@ -313,8 +313,7 @@ impl StateMachine for LsmStore {
     }
 
     fn fetch(&mut self) -> Job {
-        let view = self.current_view();
-        self.fetched.job(move |key| view.get(&key.to_bytes()))
+        self.fetched.job(Arc::new(self.current_view()))
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {

@@ -25,6 +25,21 @@ pub struct Batch<'a> {
     /// The conditions and effects. Use [`Sums::value`] to get the value that a put writes.
     pub command: &'a CommandView,
     addition_indexes: &'a [[u8; 4]],
+    /// The bytes from which the batch was read.
+    pub(crate) payload: &'a [u8],
+}
+
+/// The results of a batch's additions, or the index of the first condition that fails. Additions are numbered after the
+/// batch's own conditions.
+pub type Verdict = Result<Sums, u32>;
+
+/// What a condition or an addition needs of its row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RowPart {
+    /// Only the version, which a store can find without reading a long value.
+    Version,
+    /// The value as well.
+    Value,
 }
 
 impl Batch<'_> {
@@ -50,6 +65,14 @@ struct Sum {
     value: i64,
     /// The value in decimal, as it is stored.
     text: String,
+}
+
+/// A counter's value while a batch's additions are computed.
+enum Counter {
+    /// The batch has not written the counter so far, so its row has the value.
+    Stored,
+    /// `None` stands for a value that is not a number.
+    Written(Option<i64>),
 }
 
 /// An addition to a counter.
@@ -113,7 +136,7 @@ fn split_addition_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
 pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Result<T, CommandError> {
     let (archive, addition_indexes) = split_addition_list(payload).ok_or(CommandError::Malformed)?;
     with_command(archive, |command| {
-        let batch = Batch { command, addition_indexes };
+        let batch = Batch { command, addition_indexes, payload };
         let is_valid = batch.additions().count() == addition_indexes.len()
             && batch.additions().is_sorted_by(|one, next| one.index < next.index);
         if is_valid { Ok(read(&batch)) } else { Err(CommandError::Malformed) }
@@ -181,45 +204,70 @@ impl Batch<'_> {
         }
     }
 
-    /// Checks the conditions and computes the additions. `rows` must yield the current row for each of
-    /// [`Batch::keys_read`].
+    /// Checks the conditions and computes the additions. `read` returns a key's current row, whose value may be empty
+    /// if only the version is asked for.
+    ///
+    /// A short batch can name many large rows, so each row is dropped before the next one is read.
     ///
     /// # Errors
-    /// The index of the first condition that fails. Additions are numbered after the batch's own conditions.
-    pub fn judge(&self, mut rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, u32> {
+    /// The first error of `read`.
+    pub fn judge<E>(
+        &self,
+        mut read: impl FnMut(&[u8], RowPart) -> Result<Option<Versioned>, E>,
+    ) -> Result<Verdict, E> {
         let conditions = &self.command.conditions;
-        match conditions.iter().zip(&mut rows).position(|(condition, row)| !holds(condition, row)) {
-            Some(failed) => Err(failed as u32),
-            None if self.addition_indexes.is_empty() => Ok(Sums::default()),
-            None => self.compute_sums(rows).map_err(|failed| (conditions.len() + failed) as u32),
+        for (at, condition) in conditions.iter().enumerate() {
+            let holds = match condition {
+                ConditionView::Equals { key, value } => {
+                    read(key, RowPart::Value)?.is_some_and(|row| row.value == value.get())
+                }
+                ConditionView::Absent { key } => read(key, RowPart::Version)?.is_none(),
+                ConditionView::Version { key, version } => {
+                    read(key, RowPart::Version)?.is_some_and(|row| row.version == version.to_native())
+                }
+            };
+            if !holds {
+                return Ok(Err(at as u32));
+            }
         }
+        if self.addition_indexes.is_empty() {
+            return Ok(Ok(Sums::default()));
+        }
+        Ok(self.compute_sums(read)?.map_err(|failed| conditions.len() as u32 + failed))
     }
 
-    /// Computes the additions, each of which sees the effects before it. A counter's row is parsed only once,
-    /// however often it is added to.
-    fn compute_sums(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
-        // `None` marks a value that is not a number. A deleted counter is removed from the map, so that later range
-        // deletes do not visit it again.
-        let mut counters: BTreeMap<&[u8], Option<i64>> = BTreeMap::new();
-        for (Addition { key, .. }, row) in self.additions().zip(rows) {
-            counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| parse_counter(&row.value)));
-        }
-
+    /// Computes the additions, each of which sees the effects before it. A counter's row is read only once, however
+    /// often it is added to.
+    fn compute_sums<E>(
+        &self,
+        mut read: impl FnMut(&[u8], RowPart) -> Result<Option<Versioned>, E>,
+    ) -> Result<Verdict, E> {
+        // A deleted counter is removed from the map, so that later range deletes do not visit it again.
+        let mut counters =
+            BTreeMap::from_iter(self.additions().map(|addition| (addition.key, Counter::Stored)));
         let keys = BTreeSet::from_iter(counters.keys().copied());
         let mut sums = Vec::new();
         let mut additions = self.additions().peekable();
         for (index, effect) in self.command.effects.iter().enumerate() {
             if let Some(Addition { key, amount, .. }) = additions.next_if(|addition| addition.index == index)
             {
-                let counter = counters.entry(key).or_insert(Some(0));
-                let sum = counter.and_then(|before| before.checked_add(amount)).ok_or(sums.len())?;
-                *counter = Some(sum);
+                let before = match counters.get(key) {
+                    Some(Counter::Stored) => {
+                        read(key, RowPart::Value)?.map_or(Some(0), |row| parse_counter(&row.value))
+                    }
+                    Some(Counter::Written(value)) => *value,
+                    None => Some(0),
+                };
+                let Some(sum) = before.and_then(|before| before.checked_add(amount)) else {
+                    return Ok(Err(sums.len() as u32));
+                };
+                counters.insert(key, Counter::Written(Some(sum)));
                 sums.push(Sum { index, value: sum, text: sum.to_string() });
                 continue;
             }
             match effect {
                 EffectView::Put { key, value } if keys.contains(key.get()) => {
-                    counters.insert(key, parse_counter(value));
+                    counters.insert(key, Counter::Written(parse_counter(value)));
                 }
                 EffectView::Put { .. } => {}
                 EffectView::Delete { key } => _ = counters.remove(key.get()),
@@ -232,7 +280,7 @@ impl Batch<'_> {
                 }
             }
         }
-        Ok(Sums(sums))
+        Ok(Ok(Sums(sums)))
     }
 }
 
@@ -240,14 +288,4 @@ impl Batch<'_> {
 #[doc(hidden)]
 pub fn parse_counter(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
-}
-
-fn holds(condition: &ConditionView, row: Option<Versioned>) -> bool {
-    match condition {
-        ConditionView::Equals { value, .. } => row.is_some_and(|found| found.value == value.get()),
-        ConditionView::Absent { .. } => row.is_none(),
-        ConditionView::Version { version, .. } => {
-            row.is_some_and(|found| found.version == version.to_native())
-        }
-    }
 }

@@ -19,7 +19,7 @@ pub(crate) use archived::{CheckRef, Payload};
 pub use mutating_batch::decode_mutating_batch;
 pub(crate) use mutating_batch::{encode_mutating_batch, mutating_batch_overhead};
 pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
-pub(crate) use part::check_limits;
+pub(crate) use part::{ArchivedChange, check_limits};
 pub use part::{
     ArchivedLeaderValidatedRange, ArchivedPart, Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange,
     PART_BYTES_MAX, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,

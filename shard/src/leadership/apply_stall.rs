@@ -7,7 +7,7 @@
 //! not campaign until it makes progress again ([`floe_raft::Raft::set_wedged`]).
 
 use super::set_wedged;
-use crate::replica::{Fetching, Lifecycle, Replica};
+use crate::replica::{ApplyWait, Lifecycle, Replica};
 use crate::request::Refusal;
 use crate::table::ReplicaTable;
 use floe_raft::{Index, Nanos};
@@ -75,7 +75,8 @@ impl ApplyStalls {
         for (&slot, lag) in self.0.iter_mut().filter(|(_, lag)| !lag.is_booting) {
             // If the whole WAL has stalled, `stall.rs` decides whether leaders step down.
             let replica = &table[slot];
-            let may_bar = replica.is_participating() && (!is_log_stalled || replica.work.fetching.is_some());
+            let may_bar =
+                replica.is_participating() && (!is_log_stalled || replica.work.apply_wait.is_some());
             if may_bar && !lag.is_barred && lag.is_stalled(table.now(), replica) {
                 lag.is_barred = true;
                 set_wedged(slot, true, table);
@@ -83,8 +84,8 @@ impl ApplyStalls {
 
             let now = table.now();
             let work = &mut table[slot].work;
-            if matches!(work.fetching, Some(Fetching::Failed { retry_at, .. }) if retry_at <= now) {
-                work.fetching = None;
+            if matches!(work.apply_wait, Some(ApplyWait::FetchFailed { retry_at, .. }) if retry_at <= now) {
+                work.apply_wait = None;
                 table.touch(slot);
             }
         }
@@ -121,9 +122,10 @@ impl ApplyStalls {
         }
 
         let lag = self.0.get(&slot).filter(|lag| lag.is_stalled(now, replica))?;
-        let awaited = match &replica.work.fetching {
-            Some(Fetching::Failed { why, .. }) => return Some(why.clone()),
-            Some(Fetching::Running(_)) => "its state machine's files",
+        let awaited = match &replica.work.apply_wait {
+            Some(ApplyWait::FetchFailed { why, .. }) => return Some(why.clone()),
+            Some(ApplyWait::Fetching(_)) => "its state machine's files",
+            Some(ApplyWait::Room) => "memory",
             None => "its own log",
         };
         let seconds = (now - lag.since) / 1_000_000_000;

@@ -80,6 +80,22 @@ pub trait StoreInternals {
 
     // Backpressure.
 
+    /// Whether the next entry, although committed, has to wait because the node has no memory for its results. That
+    /// memory must be able to become free without this replica applying anything.
+    fn must_wait_for_room(&self, _is_leader: bool, _only_deletes: &dyn Fn() -> bool) -> bool {
+        false
+    }
+
+    /// How many bytes of rows a leader may still add, if the machine keeps all rows in a limited memory.
+    fn room_for_rows(&self) -> Option<u64> {
+        None
+    }
+
+    /// The size of the largest snapshot that such a machine can receive now.
+    fn room_for_snapshot(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether further commands would take memory for unflushed data that the node's other shards need.
     fn exceeds_share(&self) -> bool {
         false

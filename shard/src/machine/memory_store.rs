@@ -16,7 +16,8 @@
 //! Invariant: `hash` is the wrapping sum of the rows' hashes, and `bytes` is the sum of their sizes. Both are
 //! therefore available in O(1), and do not depend on the order in which the rows were written.
 
-use super::memory_view::clip;
+use super::memory_view::{MemoryView, clip};
+use super::row_memory::{ROW_OVERHEAD_BYTES, RowCharge, RowMemory};
 use super::row_tree::{RowTree, Slot};
 use super::state_machine::{BadPayload, CommandResult, Dump, QueryResult, Rows, StateMachine, View};
 use super::stored_key::StoredKey;
@@ -31,6 +32,7 @@ use crate::query::{Query, Versioned};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
 use floe_raft::{Mark, if_planted, mix};
+use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -38,8 +40,6 @@ use std::sync::Arc;
 pub const MEMORY_KIND: &str = "floe/memory";
 /// Snapshots of the memory store begin with these bytes.
 pub const MEMORY_DUMP_MAGIC: &[u8; 8] = b"FLOEMEM2";
-/// The approximate memory that a row takes in addition to its key and value.
-const ROW_OVERHEAD_BYTES: u64 = 128;
 
 /// An in-memory state machine that maps keys to versioned values, in key order. Clones share their rows
 /// copy-on-write.
@@ -51,12 +51,19 @@ pub struct MemoryStore {
     hash: u64,
     /// The results of the additions in the last batch.
     sums: Option<Box<Sums>>,
+    charge: RowCharge,
 }
 
 impl MemoryStore {
     /// An empty store.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// An empty store whose rows count toward `memory`.
+    #[doc(hidden)]
+    pub fn within(memory: Arc<RowMemory>) -> Self {
+        Self { charge: RowCharge::new(memory), ..Self::default() }
     }
 
     /// The number of rows.
@@ -101,7 +108,8 @@ impl MemoryStore {
         if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
-        let sums = match batch.judge(batch.keys_read().map(|key| self.rows.find(key))) {
+        let Ok(verdict) = batch.judge(|key, _| Ok::<_, Infallible>(self.rows.find(key)));
+        let sums = match verdict {
             Ok(sums) => sums,
             Err(failed) => return CommandResult::ConditionFailed(failed),
         };
@@ -121,7 +129,12 @@ impl MemoryStore {
             self.hash
         );
         self.sums = (!sums.is_empty()).then(|| Box::new(sums));
+        self.charge.set(self.size_bytes());
         CommandResult::Written
+    }
+
+    fn clear(&mut self) {
+        *self = Self { charge: self.charge.clone(), ..Self::default() };
     }
 
     fn restore_rows(&mut self, snapshot: &[u8]) -> Option<()> {
@@ -137,6 +150,7 @@ impl MemoryStore {
             let version = cursor.u64()?;
             self.put(cursor.take(key_len)?, cursor.take(value_len)?, version);
         }
+        self.charge.set(self.size_bytes());
         // A duplicate key replaces a row instead of adding one.
         let are_keys_distinct = (self.rows.len() - before) as u64 == count;
         (cursor.is_empty() && are_keys_distinct).then_some(())
@@ -165,7 +179,7 @@ impl StateMachine for MemoryStore {
     }
 
     fn view(&self) -> Option<Arc<dyn View>> {
-        Some(Arc::new(self.rows.clone()))
+        Some(Arc::new(MemoryView { rows: self.rows.clone(), bytes: self.charge.bytes() }))
     }
 
     /// The snapshot shares the rows copy-on-write, so later writes do not change it.
@@ -176,12 +190,16 @@ impl StateMachine for MemoryStore {
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        *self = Self::default();
+        self.clear();
         if self.restore_rows(snapshot).is_none() {
-            *self = Self::default();
+            self.clear();
             return Err(BadPayload::Malformed("not a snapshot of a memory store".to_owned()));
         }
         Ok(())
+    }
+
+    fn destroy(&mut self) {
+        self.charge.set(0);
     }
 
     fn size_bytes(&self) -> u64 {
@@ -209,6 +227,7 @@ impl StateMachine for MemoryStore {
             self.hash = self.hash.wrapping_add(slot.hash);
             true
         });
+        self.charge.set(self.size_bytes());
     }
 
     fn can_merge(&self) -> bool {
@@ -252,6 +271,19 @@ impl StoreInternals for MemoryStore {
 
     fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         Some(self.rows.find(key))
+    }
+
+    fn room_for_rows(&self) -> Option<u64> {
+        Some(self.charge.memory.as_ref()?.room())
+    }
+
+    fn room_for_snapshot(&self) -> Option<u64> {
+        Some(self.charge.memory.as_ref()?.follower_room())
+    }
+
+    /// A leader never waits, because its own admission limits the rows, and it must be able to apply deletes.
+    fn must_wait_for_room(&self, is_leader: bool, only_deletes: &dyn Fn() -> bool) -> bool {
+        !is_leader && self.room_for_snapshot() == Some(0) && !only_deletes()
     }
 
     fn size_of(&self, KeyRange { start, end }: KeyRange) -> Estimate {
@@ -452,7 +484,7 @@ mod tests {
         snapshot.write(&mut bytes).unwrap();
         let mut restored = MemoryStore::new();
         restored.restore(&Bytes::from(bytes.clone())).unwrap();
-        let row = View::get(&restored.rows, b"b").unwrap().unwrap();
+        let row = restored.rows.find(b"b").unwrap();
         assert_eq!((row.version, &row.value[..]), (2, &b"22"[..]));
         let rejects = |bytes: Vec<u8>, restored: &mut MemoryStore| {
             let is_rejected = restored.restore(&Bytes::from(bytes)).is_err();

@@ -8,21 +8,32 @@ use crate::descriptor::KeyRange;
 use crate::query::{Query, Row, Versioned};
 use floe_raft::if_planted;
 
-impl View for RowTree<Slot> {
+/// The rows of a memory store at one moment.
+pub(super) struct MemoryView {
+    pub(super) rows: RowTree<Slot>,
+    /// The memory that the view would keep if all of its rows were overwritten, or 0 if memory is not limited.
+    pub(super) bytes: u64,
+}
+
+impl View for MemoryView {
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
-        Ok(self.find(key))
+        Ok(self.rows.find(key))
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
-        Ok(RowTree::read(self, query, range))
+        Ok(self.rows.read(query, range))
     }
 
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        Some(self.find(key))
+        Some(self.rows.find(key))
     }
 
     fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
-        Some(RowTree::read(self, query, range))
+        Some(self.rows.read(query, range))
+    }
+
+    fn buffered_bytes(&self) -> u64 {
+        self.bytes
     }
 }
 

@@ -1,8 +1,9 @@
-//! Checks that a batch of n items takes O(n log n) key comparisons.
+//! Checks that a batch of n items takes O(n log n) key comparisons, and reads no more values than it needs.
 
 use super::*;
 use crate::command::{COMMAND_HEAD_BYTES, WriteBatch, encode, with_batch};
 use crate::descriptor::KeyRange;
+use crate::query::{Query, Versioned};
 use bytes::Bytes;
 use floe_raft::Mark;
 use std::cell::Cell;
@@ -41,31 +42,45 @@ fn assert_n_log_n(name: &str, work: impl Fn(usize)) {
     assert!(small > 0 && large <= 2 * small, "{name}: {small} and {large} comparisons for each");
 }
 
-/// Evaluates the conditions of a batch whose keys are neither in memory nor on disk. Returns the number of disk reads.
-fn evaluate_from_disk(payload: &[u8]) -> usize {
+/// Rows that all hold the number 7 at version 1. It counts how many values are read.
+#[derive(Default)]
+struct Sevens(AtomicUsize);
+
+impl View for Sevens {
+    fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Ok(Some(Versioned { version: 1, value: "7".into() }))
+    }
+
+    fn version(&self, _: &[u8]) -> Result<Option<u64>, String> {
+        Ok(Some(1))
+    }
+
+    fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
+        unreachable!("a batch scans nothing")
+    }
+}
+
+/// Evaluates a batch whose rows are all on disk, and whose conditions hold. Returns the number of values read.
+fn values_read_from_disk(payload: &[u8]) -> usize {
     let mut fetched = Fetched::default();
-    let reads = Arc::new(AtomicUsize::new(0));
-    let judge = |fetched: &mut Fetched| with_batch(payload, |batch| fetched.judge(batch, |_| None).err());
+    let judge = |fetched: &mut Fetched| {
+        with_batch(payload, |batch| fetched.judge(Mark::new(1, 2), batch, |_, _| None).err())
+    };
     assert_eq!(judge(&mut fetched), Ok(Some(CommandResult::Pending)));
-    let counted = reads.clone();
-    let job = fetched.job(move |_| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        Ok(None)
-    });
-    assert_eq!((job(), judge(&mut fetched)), (Ok(JobDone::Done), Ok(None)));
-    reads.load(Ordering::Relaxed)
+    let rows = Arc::new(Sevens::default());
+    assert_eq!((fetched.job(rows.clone())(), judge(&mut fetched)), (Ok(JobDone::Done), Ok(None)));
+    rows.0.load(Ordering::Relaxed)
 }
 
 #[test]
-fn conditions_on_fetched_rows_take_n_log_n_comparisons() {
-    assert_n_log_n("conditions", |items| {
-        assert_eq!(evaluate_from_disk(&batch_of(|batch, at| batch.if_absent(key(at)), items)), items);
-    });
+fn condition_on_a_version_reads_no_value() {
+    assert_eq!(values_read_from_disk(&batch_of(|batch, at| batch.if_version(key(at), 1), 1_000)), 0);
 }
 
 #[test]
-fn row_with_many_conditions_is_fetched_once() {
-    assert_eq!(evaluate_from_disk(&batch_of(|batch, at| batch.if_absent(key(at % 3)), 1_000)), 3);
+fn counter_with_many_additions_is_read_once() {
+    assert_eq!(values_read_from_disk(&batch_of(|batch, at| batch.add(key(at % 3), 1), 1_000)), 3);
 }
 
 #[test]

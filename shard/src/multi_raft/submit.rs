@@ -5,8 +5,9 @@
 //! and otherwise waits for a ReadIndex round.
 
 use super::MultiRaft;
-use crate::command::transaction::{STEP_VERSION, TransactionStep};
-use crate::command::{CommandHead, Stamp, split_head};
+use super::growth::{Growth, check_write_count};
+use crate::command::transaction::STEP_VERSION;
+use crate::command::{CommandHead, Stamp};
 use crate::descriptor::Descriptor;
 use crate::ids::{NodeId, Route, ShardId};
 use crate::leader_request::LeaderRequest;
@@ -33,6 +34,7 @@ pub(super) struct Admission {
     pub(super) is_memory_short: bool,
     /// Calls on files other than the WAL hang or keep failing.
     pub(super) are_files_impaired: bool,
+    growth: Growth,
 }
 
 /// Each of these methods accepts a request whose answer follows in [`crate::Output::answers`]. `Err` carries an
@@ -257,32 +259,24 @@ impl MultiRaft {
         self.leadership.apply_stalls.check(slot, &self.table)?;
 
         let is_step = CommandHead::version_of(&command) >= STEP_VERSION;
-        let is_full =
-            self.snapshots.log_budget.is_full() || (is_step && self.transactions.is_full(&self.table));
+        let is_full = self.snapshots.log_budget.is_full() || (is_step && self.transactions.room() == 0);
         let out_of_memory = is_full.then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
         }
 
         replica.check_command(&command)?;
+        check_write_count(&command, self.transactions.limits.command_writes_max)?;
         if self.table.is_throttled(slot) {
             return Err(Refusal::Busy(BusyReason::WriteBuffer));
         }
 
-        let only_deletes = |payload| {
-            if is_step {
-                TransactionStep::decode(payload).is_some_and(|step| step.only_deletes())
-            } else {
-                replica.machine.only_deletes(payload)
-            }
-        };
         // The meta shard is exempt, because a cluster that is short of disk space must still be able to add nodes.
-        if self.admission.only_deletes
-            && replica.shard != ShardId::META
-            && !split_head(&command).is_some_and(|(_, payload)| only_deletes(payload))
-        {
+        if self.admission.only_deletes && replica.shard != ShardId::META && !replica.only_deletes(&command) {
             return Err(Refusal::Busy(BusyReason::DiskFull));
         }
+        let lock_room = self.transactions.room();
+        self.admission.growth.admit(slot, &command, lock_room, &self.table).map_err(Refusal::Busy)?;
 
         if let Some(stamp) = stamp {
             self.sessions.admit(slot, stamp, &mut self.table)?;

@@ -3,6 +3,7 @@
 
 use super::MultiRaft;
 use crate::command::transaction::TransactionId;
+use crate::config::MemoryLimits;
 use crate::ids::ShardId;
 use crate::locks::LockTableItem;
 use crate::transaction::ViewNote;
@@ -12,6 +13,12 @@ impl MultiRaft {
     /// Lets leaders defer cleanups, serve reads from decided parts, and provide notes for their views.
     pub fn enable_transaction_shortcuts(&mut self) {
         self.outbox.takes_transaction_shortcuts = true;
+    }
+
+    /// Replaces the limits on the memory for transactions.
+    pub fn limit_memory(&mut self, limits: MemoryLimits) {
+        self.transactions.limits = limits;
+        self.outbox.callers.limits = limits;
     }
 
     /// Returns the note that belongs to the current [`MultiRaft::view`] of a shard, if it has one.

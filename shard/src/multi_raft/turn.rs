@@ -7,7 +7,7 @@
 //! 1. It emits the replica's own records, proposes held commands, and starts a ReadIndex round if reads are
 //!    waiting.
 //! 2. It takes Raft's `Ready`, and emits its log writes and messages.
-//! 3. It applies committed entries, and answers the writes and reads that were waiting for them.
+//! 3. It applies committed entries (`apply.rs`), and answers the writes and reads that were waiting for them.
 //! 4. It updates the budgets, and queues the replica again if work remains (`end_step`).
 //!
 //! For example, a write to three replicas takes four steps. The leader takes one to append the entry and one to
@@ -18,21 +18,14 @@ use super::MultiRaft;
 use super::replicas::NO_LONGER_A_MEMBER;
 use crate::ids::ShardId;
 use crate::leadership::send_raft_message;
-use crate::outbox::{Event, TurnOutbox, Waiter};
+use crate::outbox::Event;
 use crate::output::{LogWrite, Output, PersistToken};
-use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
-use crate::replica::{Fetching, Lifecycle, Replica};
-use crate::replica_context::ApplyOutcome;
+use crate::replica::Lifecycle;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
-use crate::split::Splits;
-use floe_raft::{Entry, EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
+use floe_raft::{Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
-
-/// Reading an SSTable block from the caches counts as applying this many bytes. By default, a turn therefore ends
-/// after 512 blocks.
-const APPLIED_BYTES_PER_BLOCK: usize = 2 << 10;
 
 /// State that is carried from one turn to the next.
 #[derive(Default)]
@@ -43,12 +36,14 @@ pub(super) struct TurnState {
     owing_ack: Vec<usize>,
     /// The number of steps in this turn, including those on receipt of a message.
     pub(super) steps: usize,
-    /// Bytes of the entries that this turn has applied, plus the equivalent of the blocks that it has read for them.
-    applied_bytes: usize,
+    /// The work that this turn has spent on applying entries, in bytes (see `apply.rs`).
+    pub(super) applied_bytes: usize,
     /// Whether the last turn reached a limit before it had stepped all queued replicas.
     pub(super) has_backlog: bool,
     /// The shards whose leaders have applied entries in the turns at time `applied_at`.
-    unpublished_shards: Vec<ShardId>,
+    pub(super) unpublished_shards: Vec<ShardId>,
+    /// The shards that wait for memory before they apply more, those that have waited longest first.
+    pub(super) awaiting_room: Vec<ShardId>,
     applied_at: Nanos,
     /// The context for the next ReadIndex round. It is unique across replicas and across restarts.
     read_context_next: u64,
@@ -475,144 +470,5 @@ impl MultiRaft {
         for (addr, message) in ready.messages_after_persist.drain(..).filter_map(routed) {
             out.sends_after.push((addr, PeerMessage::Raft { shard, epoch, message }));
         }
-    }
-
-    /// Applies committed entries. It stops at a command that has to wait for the disk, and once reading rows has used
-    /// up the turn.
-    #[inline]
-    pub(super) fn apply(&mut self, slot: usize, committed: Range<Index>, out: &mut Output) {
-        let replica = &mut self.table[slot];
-        if let Some(last) = committed.last() {
-            replica.apply_to = last;
-        }
-        if replica.apply_to > replica.applied.index
-            && replica.work.fetching.is_none()
-            && !replica.awaits_repair()
-        {
-            self.apply_entries(slot, out);
-        }
-    }
-
-    fn apply_entries(&mut self, slot: usize, out: &mut Output) {
-        let Self { table, outbox, .. } = self;
-        let now = table.now();
-        let (replica, config) = table.with_config(slot);
-        debug_assert!(
-            !replica.is_lost(),
-            "{}: applying to a lost state at {}",
-            replica.shard,
-            replica.applied
-        );
-        let mut has_written = false;
-        let mut prefetched_to = replica.applied.index;
-        let membership_epoch_before = replica.descriptor.epoch.membership;
-        let mut blocks_read = replica.machine.internals().blocks_read();
-        let mut must_yield = false;
-        while replica.applied.index < replica.apply_to && replica.is_participating() && !must_yield {
-            if replica.applied.index == prefetched_to {
-                prefetched_to = replica.raft.prefetch_commands(prefetched_to + 1, replica.apply_to);
-            }
-            let entry = replica.next_entry();
-            let mark = entry.mark;
-            let kind = entry.kind;
-            let size = entry.size();
-            // Skipping an entry that this release does not understand would make the replica diverge, so it stops
-            // instead.
-            if let Some(why) = replica.reason_to_stop(entry) {
-                replica.mark_broken(why);
-                break;
-            }
-
-            // Other kinds of entries may change any part of the replica, so they are cloned instead of borrowed
-            // from its log.
-            let non_command = if kind == EntryKind::Command { None } else { Some(entry.clone()) };
-            let applied = if let Some(entry) = &non_command {
-                if !apply_split_or_ownership(entry, replica, &mut self.splits, outbox) {
-                    break;
-                }
-                ApplyOutcome::Nothing
-            } else {
-                replica.apply_command(now, outbox)
-            };
-
-            // Raft limits only the size of a step's entries, and small commands may read many rows.
-            let before = std::mem::replace(&mut blocks_read, replica.machine.internals().blocks_read());
-            if blocks_read != before {
-                self.turn.applied_bytes +=
-                    blocks_read.wrapping_sub(before) as usize * APPLIED_BYTES_PER_BLOCK;
-                must_yield = self.turn.applied_bytes >= config.turn_apply_bytes_max;
-            }
-
-            // The command needs rows from the disk. It has changed nothing, and is applied again when the job is
-            // done.
-            if let ApplyOutcome::NeedsRows(job) = applied {
-                let token = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
-                replica.work.fetching = Some(Fetching::Running(token));
-                break;
-            }
-
-            replica.record_applied(mark, size);
-            if let Some(entry) = &non_command {
-                replica.apply_other(entry, outbox);
-                if let Some(checked) = replica.checked_state(entry) {
-                    outbox.events.push(Event::Checked(Box::new(checked)));
-                }
-            }
-            outbox.stats.applied += 1;
-            self.turn.applied_bytes += size;
-            has_written |= kind != EntryKind::Noop;
-            replica.settle_proposals(&applied, outbox, out);
-        }
-
-        if must_yield && replica.applied.index < replica.apply_to {
-            table.enqueue(slot);
-        }
-        self.after_applying(slot, has_written, membership_epoch_before);
-    }
-
-    /// The bookkeeping after a replica has applied entries.
-    #[inline]
-    fn after_applying(&mut self, slot: usize, has_written: bool, membership_epoch_before: u64) {
-        let Self { table, leadership, .. } = self;
-        let replica = &mut table[slot];
-        replica.raft.applied(replica.applied.index);
-        debug_assert!(
-            replica.base.flushed.index <= replica.applied.index,
-            "{}: flushed {} is beyond applied {}",
-            replica.shard,
-            replica.base.flushed,
-            replica.applied
-        );
-        // The new state is not published yet. `record_published` fills in the time in a later turn.
-        replica.published_by = Nanos::MAX;
-        if replica.leads {
-            self.turn.unpublished_shards.push(replica.shard);
-        }
-        if has_written && replica.leads {
-            leadership.record_use(slot, true, table);
-        }
-
-        if table[slot].descriptor.epoch.membership != membership_epoch_before {
-            table.refresh_routes(slot, &leadership.peers);
-            leadership.on_members_changed(&table[slot]);
-        }
-        self.snapshots.log_budget.maybe_detach(slot, table);
-    }
-}
-
-/// Applies what the entry means for a split, a merge or a recovery, if anything. Returns false if the replica could
-/// not, and has stopped.
-fn apply_split_or_ownership(
-    entry: &Entry,
-    replica: &mut Replica,
-    splits: &mut Splits,
-    outbox: &mut TurnOutbox,
-) -> bool {
-    if !splits.maybe_apply(replica, entry, outbox) {
-        return false;
-    }
-    match OwnershipEntry::of(entry) {
-        Some(change) => change.apply(entry.mark, replica, splits, outbox),
-        None => true,
     }
 }

@@ -1,11 +1,9 @@
 //! Accounting for requests that have not been answered yet.
 
+use crate::config::MemoryLimits;
 use crate::output::Output;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use std::collections::BTreeSet;
-
-/// The most bytes of commands that may wait for locks and pauses on one core.
-const BLOCKED_BYTES_MAX: usize = 64 << 20;
 
 /// Counts the open requests, and drops the answers that nobody waits for any longer.
 ///
@@ -21,6 +19,7 @@ pub(crate) struct Callers {
     blocked: usize,
     blocked_bytes: usize,
     pub(crate) blocked_max: usize,
+    pub(crate) limits: MemoryLimits,
 }
 
 impl Callers {
@@ -65,7 +64,7 @@ impl Callers {
 
     /// Counts a request that is about to wait for a lock or a pause, or rejects it if too many are waiting.
     pub(crate) fn block(&mut self, bytes: usize) -> Result<(), Refusal> {
-        if self.blocked >= self.blocked_max || self.blocked_bytes + bytes > BLOCKED_BYTES_MAX {
+        if self.blocked >= self.blocked_max || self.blocked_bytes + bytes > self.limits.blocked_bytes {
             return Err(Refusal::Busy(BusyReason::Requests));
         }
         self.blocked += 1;

@@ -2,7 +2,7 @@
 //! `repair.rs` describes the repair.
 
 use super::state::Replica;
-use super::work::Fetching;
+use super::work::ApplyWait;
 use crate::impairment::Severity;
 use crate::request::Refusal;
 use floe_raft::{Body, Change, EntryKind, Membership, ReplicaId};
@@ -37,7 +37,7 @@ impl Replica {
 
     /// Whether it has stopped applying because the rows that the next entry needs could not be read.
     pub(crate) fn has_failed_fetch(&self) -> bool {
-        matches!(self.work.fetching, Some(Fetching::Failed { .. }))
+        matches!(self.work.apply_wait, Some(ApplyWait::FetchFailed { .. }))
     }
 
     /// Whether the message is an append with an uncommitted change that would make this replica the only voter.

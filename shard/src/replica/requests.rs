@@ -11,7 +11,7 @@ use super::proposals::ProposalOutcome;
 use super::reads::RoundStatus;
 use super::state::{LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
-use crate::command::transaction::STEP_VERSION;
+use crate::command::transaction::{STEP_VERSION, TransactionStep};
 use crate::config::ShardConfig;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{BadPayload, QueryResult, StateView};
@@ -62,6 +62,16 @@ impl Replica {
                 Err(self.descriptor.out_of_range())
             }
             Err(BadPayload::Malformed(reason)) => Err(malformed(reason)),
+        }
+    }
+
+    /// Whether a command only deletes, so that it is accepted even if there is no room for more rows.
+    pub(crate) fn only_deletes(&self, command: &[u8]) -> bool {
+        let Some((_, payload)) = CommandHead::split(command) else { return false };
+        if CommandHead::version_of(command) >= STEP_VERSION {
+            TransactionStep::decode(payload).is_some_and(|step| step.only_deletes())
+        } else {
+            self.machine.only_deletes(payload)
         }
     }
 

@@ -182,7 +182,7 @@ impl Replica {
     pub(crate) fn has_work_in_progress(&self) -> bool {
         !self.work.held.is_empty()
             || self.work.reads.len() > 0
-            || self.work.fetching.is_some()
+            || self.work.apply_wait.is_some()
             || self.incoming.is_installing()
             || self.has_transfer_or_change()
     }
@@ -474,7 +474,7 @@ impl Replica {
         self.forget_publication_time();
         // The snapshot covers the entries that waited to be applied, so a job that reads rows for them is obsolete.
         self.apply_to = mark.index;
-        self.work.fetching = None;
+        self.work.apply_wait = None;
         // A leader sends a snapshot from after a split only once that split is finished.
         self.work.splitting = None;
         self.save.on_restored();
@@ -539,8 +539,9 @@ impl Replica {
             ApplyOutcome::WrongEpoch
         } else if is_step {
             let sums = head.wants_reply.then_some(&mut sums);
-            let step = StepEntry { at, command_version: entry.version, stamp: head.stamp };
-            let Some(applied) = self.apply_step(now, step, sums, &Aligned::copy_of(payload), outbox) else {
+            let archive = &Aligned::copy_of(payload);
+            let step = StepEntry { archive, at, command_version: entry.version, stamp: head.stamp };
+            let Some(applied) = self.apply_step(now, step, sums, outbox) else {
                 return ApplyOutcome::Command(CommandResult::Malformed);
             };
             applied

@@ -6,7 +6,6 @@
 
 use super::state::Replica;
 use super::work::PendingWork;
-use crate::archive::Aligned;
 use crate::command::CommandHead;
 use crate::command::transaction::{ArchivedTransactionStep, Cleanup, TransactionStep};
 use crate::outbox::TurnOutbox;
@@ -52,12 +51,11 @@ impl Replica {
     pub(crate) fn apply_step(
         &mut self,
         now: Nanos,
-        entry: StepEntry,
+        entry: StepEntry<'_>,
         sums: Option<&mut Vec<u8>>,
-        payload: &Aligned,
         outbox: &mut TurnOutbox,
     ) -> Option<ApplyOutcome> {
-        let step = ArchivedTransactionStep::validate(payload)?;
+        let step = ArchivedTransactionStep::validate(entry.archive)?;
         let (applied, failure) =
             self.with_participant(now, outbox, |participant, cx| participant.apply(entry, sums, step, cx));
         if let Some(why) = failure {

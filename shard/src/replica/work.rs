@@ -36,8 +36,8 @@ pub(crate) struct PendingWork {
     pub(super) held_bytes: usize,
     /// The first held command, while a job reads its rows (`preread.rs`).
     pub(super) prereading: Option<RequestId>,
-    /// The fetch that the entry after `applied` is waiting for.
-    pub(crate) fetching: Option<Fetching>,
+    /// What the entry after `applied` is waiting for.
+    pub(crate) apply_wait: Option<ApplyWait>,
     /// Why the replica is [`super::Lifecycle::Broken`], if it is.
     pub(crate) broken_reason: String,
     /// What is wrong with the replica's state, until a snapshot replaces it.
@@ -71,12 +71,14 @@ pub(crate) enum OwnRecord {
     WithSnapshot(Box<ShardState>, Bytes),
 }
 
-/// The status of the job that loads the rows for a replica's next command.
-pub(crate) enum Fetching {
-    /// The job with this token is running.
-    Running(u64),
-    /// The job has failed, and will be retried at `retry_at`.
-    Failed { why: String, retry_at: Nanos },
+/// What keeps a replica from applying its next entry.
+pub(crate) enum ApplyWait {
+    /// The job with this token is reading the entry's rows.
+    Fetching(u64),
+    /// That job has failed, and will be retried at `retry_at`.
+    FetchFailed { why: String, retry_at: Nanos },
+    /// The node has no memory for the entry's results.
+    Room,
 }
 
 impl PendingWork {
@@ -96,7 +98,7 @@ impl Part for PendingWork {
             held: VecDeque::new(),
             held_bytes: 0,
             prereading: None,
-            fetching: None,
+            apply_wait: None,
             broken_reason: String::new(),
             impairment: None,
             corrupt_members: BTreeMap::new(),
@@ -124,7 +126,7 @@ impl Part for PendingWork {
             held,
             held_bytes,
             prereading,
-            fetching,
+            apply_wait,
             broken_reason,
             impairment,
             corrupt_members,
@@ -147,7 +149,7 @@ impl Part for PendingWork {
             && reads.len() == 0
             && held.is_empty()
             && prereading.is_none()
-            && fetching.is_none()
+            && apply_wait.is_none()
             && broken_reason.is_empty()
             && impairment.is_none()
             && corrupt_members.is_empty()

@@ -84,9 +84,9 @@ impl SnapshotReceiver {
         if !outbox.has_room_for(replica.shard, offer.len) {
             return offer.report_failure(replica, "not enough disk space", outbox);
         }
-        let Some(download) =
-            Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine)
-        else {
+        let fits = replica.machine.internals().room_for_snapshot().is_none_or(|room| offer.len <= room);
+        let start = || Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine);
+        let Some(download) = fits.then(start).flatten() else {
             return offer.report_failure(replica, "not enough memory", outbox);
         };
         debug_assert!(replica.incoming.is_idle(), "{}: a second snapshot is being received", replica.shard);

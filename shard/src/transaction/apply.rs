@@ -15,11 +15,11 @@
 
 use super::evaluate::{Computed, Evaluation, NoOpPolicy, combine_mutations, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
-use crate::archive::owned;
+use crate::archive::{Aligned, owned};
 use crate::command::changes::separate_range_deletes;
 use crate::command::transaction::{
-    ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload, STEP_VERSION_PRECISE_MUTATIONS,
-    SmallBytes, Span, TransactionId, check_limits,
+    ArchivedChange, ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload,
+    STEP_VERSION_PRECISE_MUTATIONS, SmallBytes, Span, TransactionId, check_limits,
 };
 use crate::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::descriptor::KeyRange;
@@ -46,7 +46,9 @@ pub(super) struct PendingEvaluation {
 
 /// What a step's log entry says besides the step itself.
 #[derive(Clone, Copy)]
-pub(crate) struct StepEntry {
+pub(crate) struct StepEntry<'a> {
+    /// The step's archive.
+    pub(crate) archive: &'a Aligned,
     /// The entry's term, and the version of its writes.
     pub(crate) at: Mark,
     pub(crate) command_version: u8,
@@ -64,7 +66,7 @@ struct EvaluatedWrites {
 
 /// Applies the step of one log entry.
 pub(super) struct Applier<'a, 'b> {
-    pub(super) entry: StepEntry,
+    pub(super) entry: StepEntry<'a>,
     /// Receives the result of each addition as a little-endian `i64`, if the caller wants a reply.
     pub(super) sums: Option<&'a mut Vec<u8>>,
     pub(super) cx: &'a mut ReplicaContext<'b>,
@@ -124,7 +126,7 @@ impl Applier<'_, '_> {
     pub(super) fn apply(&mut self, step: &ArchivedTransactionStep) -> Option<ApplyOutcome> {
         let mut changes = Vec::new();
         if let Some(part) = step.part() {
-            changes = owned(&part.changes);
+            changes = self.changes_of(part, step.locking_transaction().is_some());
             check_limits(part.checks(), &changes).ok()?;
         }
         // An append's key contains the version of the commit, which is not known when a part is locked.
@@ -142,6 +144,20 @@ impl Applier<'_, '_> {
             self.cx.system.locks.bytes()
         );
         Some(result.into_outcome(self.entry.at.index))
+    }
+
+    /// Decodes a part's writes. Long values that are written at once stay in the archive, which saves a copy of a large
+    /// commit. Those that are locked are copied, so that the lock table does not keep the archive.
+    fn changes_of(&self, part: &ArchivedPart, is_locked: bool) -> Vec<Change> {
+        let decode = |change: &ArchivedChange| match change {
+            ArchivedChange::Put(key, value)
+                if !is_locked && let Some(value) = self.entry.archive.share(value) =>
+            {
+                Change::Put(owned(key), value.into())
+            }
+            _ => owned(change),
+        };
+        part.changes.iter().map(decode).collect()
     }
 
     /// Executes a step that is within the limits. `changes` are the writes of its part.
@@ -320,6 +336,7 @@ impl Applier<'_, '_> {
             if let Some(staged) = staged {
                 self.record_staged_commit(id, &part.primary, staged);
             }
+            self.cx.outbox.computed_bytes += part.size();
             changes.extend(part.changes);
         }
         // This breaks no optimistic lock. The parts did that when they took their locks, and whoever has read their
@@ -429,6 +446,7 @@ impl Applier<'_, '_> {
                     value.as_deref().and_then(parse_counter).expect("a sum is a number").to_le_bytes(),
                 );
             }
+            self.cx.outbox.computed_bytes += value.as_ref().map_or(0, |value| value.len());
             *change = match value {
                 Some(value) => Change::Put(key, value),
                 None => Change::Delete(key),

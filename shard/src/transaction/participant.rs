@@ -138,7 +138,7 @@ impl Participant {
     /// Applies a step. The second result is a fatal error, after which the replica must stop.
     pub(crate) fn apply(
         &mut self,
-        entry: StepEntry,
+        entry: StepEntry<'_>,
         sums: Option<&mut Vec<u8>>,
         step: &ArchivedTransactionStep,
         cx: &mut ReplicaContext<'_>,

@@ -6,6 +6,7 @@ pub mod engine;
 mod logs;
 mod many_cores;
 mod may_stop;
+mod memory;
 mod monitoring;
 mod node_process;
 mod sizing;

@@ -45,7 +45,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-/// The memory budget for all batches and snapshot requests that a node has in flight.
+/// The memory budget for all batches and snapshot requests that a node has in flight, unless the node is small.
 const BYTES_MAX: usize = 64 << 20;
 /// The fixed cost of one such request, in addition to its keys and values.
 const REQUEST_BYTES: usize = 1024;
@@ -63,8 +63,9 @@ pub struct Coordinator {
     boot_epoch: u64,
     /// The number of attempts since this boot, from which transaction ids are made.
     attempts: AtomicU64,
-    /// The part of `BYTES_MAX` that is in use.
+    /// The part of `bytes_max` that is in use.
     bytes: AtomicUsize,
+    bytes_max: AtomicUsize,
     /// The number of commits in flight.
     commits: AtomicUsize,
     staging: StagingPolicy,
@@ -98,12 +99,18 @@ impl Coordinator {
             boot_epoch,
             attempts: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
+            bytes_max: AtomicUsize::new(BYTES_MAX),
             commits: AtomicUsize::new(0),
             staging: StagingPolicy::default(),
             resolver,
             snapshot_batcher,
             metrics,
         })
+    }
+
+    /// Sets the memory budget for the requests in flight.
+    pub fn limit_memory(&self, bytes: usize) {
+        self.bytes_max.store(bytes, Relaxed);
     }
 
     /// Records that the cluster has reached this version. Until the first call, the coordinator behaves as in release
@@ -143,7 +150,7 @@ impl Coordinator {
         // Every request is charged, even one that is then rejected, and the charge is returned below.
         let bytes_in_flight = self.bytes.fetch_add(bytes, Relaxed) + bytes;
         let result = match request {
-            _ if bytes_in_flight > BYTES_MAX => Err(Reply::busy(BusyReason::Requests)),
+            _ if bytes_in_flight > self.bytes_max.load(Relaxed) => Err(Reply::busy(BusyReason::Requests)),
             Op::Transact(batch, queue_entry) => {
                 self.commits.fetch_add(1, Relaxed);
                 let result = self.commit(&batch, queue_entry, deadline).await;

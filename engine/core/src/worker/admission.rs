@@ -4,7 +4,7 @@
 //!
 //! | check | guards | what happens to the write |
 //! |---|---|---|
-//! | `request_limits` | the table of requests, and the WAL's queue | rejected as `Busy` on arrival |
+//! | `request_limits` | the table of requests, their memory, and the WAL's queue | rejected as `Busy` on arrival |
 //! | `command_gate` | nodes too old to apply the command | rejected as `Unavailable` before each attempt |
 //! | `backpressure` | disk space, memtables and the WAL's size | rejected as `Busy` by its replica |
 //! | `write_throttle` | flushes, compactions and WAL truncation that fall behind | applied, but its response is delayed |

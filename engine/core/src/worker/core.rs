@@ -282,11 +282,14 @@ impl Core {
 
     /// Passes new settings to each component. Work in progress that exceeds a lowered limit is allowed to finish.
     pub(crate) fn tune(&mut self, now: Nanos, tuning: &CoreTuning) {
-        let CoreTuning { shard, limits, sessions, wal, .. } = tuning;
+        let CoreTuning { shard, limits, sessions, wal, memory, .. } = tuning;
         self.shared.config.shard = shard.clone();
         self.shared.config.wal = wal.clone();
         self.shared.multi.tune(now, shard.clone(), *limits);
         self.shared.multi.limit_sessions(*sessions);
+        self.shared.multi.limit_memory(memory.transactions);
+        self.shared.connections.queued_bytes_max = memory.peer_bytes;
+        self.router.memory = *memory;
         self.promise.set_wanted(
             now,
             wanted_promise_ns(&shard.raft),

@@ -35,6 +35,7 @@ use crate::op::{Op, OpClass, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::protocol::ops::{Message, check_protocol};
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
+use crate::tuning::CoreMemory;
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
@@ -65,6 +66,7 @@ pub(crate) struct Router {
     write_throttle: WriteThrottle<DelayedResponse>,
     /// The write pressure that applies to all shards of the core, as of its last housekeeping.
     pub(crate) log_pressure: u8,
+    pub(crate) memory: CoreMemory,
     /// The latencies of the requests that have finished since the metrics were last published.
     latencies: Vec<u64>,
 }
@@ -195,7 +197,8 @@ impl Router {
         if deadline <= cx.now {
             return Some(Refusal::DeadlinePassed);
         }
-        request_limits::exceeded_by(op, self.in_flight(), self.requests.poll_bytes, cx).map(Refusal::Busy)
+        request_limits::exceeded_by(op, self.in_flight(), self.requests.bytes, &self.memory, cx)
+            .map(Refusal::Busy)
     }
 
     /// Makes one attempt: submits the request to the local replica. If that rejects it, `on_answer` forwards or

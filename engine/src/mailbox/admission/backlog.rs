@@ -7,8 +7,8 @@
 use floe_core::seam::Input;
 use std::collections::VecDeque;
 
-/// The maximum bytes of writes in the backlog, between a core's mailbox and its worker.
-pub(crate) const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
+/// The most bytes of writes in the backlog, between a core's mailbox and its worker, however much memory the node has.
+const BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 /// The queue of admitted writes that have not been passed to the worker yet.
 #[derive(Default)]
@@ -26,8 +26,8 @@ impl Backlog {
         self.writes.len()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.bytes >= BACKLOG_BYTES_MAX
+    pub(super) fn is_full(&self, bytes_max: usize) -> bool {
+        self.bytes >= bytes_max.min(BYTES_MAX)
     }
 
     /// Allows the worker `room` writes in this turn, and passes it the queued ones first.

@@ -94,8 +94,8 @@ impl ViewCache<'_> {
 }
 
 impl Gets {
-    /// Serves gets until the clock reaches `until`. Returns the results that were available without blocking, and
-    /// passes the other gets to `on_miss`.
+    /// Serves gets until the clock reaches `until`, or their results are large. Returns those that were available
+    /// without blocking, and passes the other gets to `on_miss`.
     fn read(
         &mut self,
         cells: &ReadCells,
@@ -106,6 +106,7 @@ impl Gets {
         let mut views = ViewCache { cells, loaded: [const { None }; VIEWS_MAX] };
         let mut hits = Hits::with_capacity(self.left.len());
         while self.left.len() > 0
+            && !hits.is_full()
             && let now = clock()
             && now < until
         {
@@ -183,7 +184,14 @@ impl Gateway {
             };
             self.post(session, AdmittedRequest { ticket, request, deadline, protocol });
         };
-        session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
+        loop {
+            let hits = gets.read(&self.shared.cells, began + TURN_NS, clock::now, post);
+            let was_full = hits.is_full();
+            session.finish_gets(hits);
+            if !was_full || gets.left.len() == 0 {
+                break;
+            }
+        }
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }

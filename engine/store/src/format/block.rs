@@ -105,11 +105,12 @@ impl BlockHeader {
 }
 
 /// Verifies the block at the start of `bytes`, and returns its uncompressed content. An owned buffer is reused, so that
-/// a large block is not in memory twice.
+/// a large block is not in memory twice. `before_decompressing` gets the size of the content, and may refuse it.
 pub(crate) fn read(
     bytes: Cow<'_, [u8]>,
     kind: BlockKind,
     compressed: BlockCompression,
+    before_decompressing: impl FnOnce(usize) -> io::Result<()>,
 ) -> io::Result<Vec<u8>> {
     let header = BlockHeader::read(&bytes)?;
     if header.kind != kind as u8 {
@@ -117,6 +118,7 @@ pub(crate) fn read(
     }
     let content = header.content(&bytes[HEADER_BYTES..])?;
     if compressed == BlockCompression::All || header.len < header.plain_len {
+        before_decompressing(header.plain_len)?;
         return decompress(content, header.plain_len).map_err(|_| corrupt_block());
     }
     let Cow::Owned(mut buffer) = bytes else { return Ok(content.into()) };

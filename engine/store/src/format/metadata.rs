@@ -78,8 +78,10 @@ pub(crate) struct Metadata {
 impl Metadata {
     /// Verifies and decodes a metadata block, including its header.
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
-        Self::of(&RowBlock(block::read(bytes.into(), BlockKind::Metadata, BlockCompression::None)?))
-            .ok_or_else(block::corrupt_block)
+        Self::of(&RowBlock(block::read(bytes.into(), BlockKind::Metadata, BlockCompression::None, |_| {
+            Ok(())
+        })?))
+        .ok_or_else(block::corrupt_block)
     }
 
     fn of(rows: &RowBlock) -> Option<Self> {

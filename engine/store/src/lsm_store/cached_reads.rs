@@ -4,13 +4,14 @@
 //! while one of its commands waits. The core therefore tries the caches first. Such a read fails rather than wait for
 //! the disk, and also if it finds corruption. The caller then repeats it in a job.
 //!
-//! Invariant: what is cached decides only *who* reads a row. The core and the job read the same state, and conditions
-//! are evaluated only when all their rows are known. Replicas with different caches therefore reach the same result.
+//! Invariant: what is cached decides only *who* reads a row. The core and the job read the same state, and check
+//! the conditions in the same order. Replicas with different caches therefore reach the same result.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use floe_os::environment;
-use floe_shard::{Batch, CommandResult, Sums};
+use floe_raft::Mark;
+use floe_shard::{Batch, CommandResult, RowPart, Sums, Versioned};
 
 use super::LsmStore;
 use crate::memtable::Entry;
@@ -31,38 +32,51 @@ impl LsmStore {
 
     /// Like [`LsmStore::cached_row`], but does not read a long value.
     pub(super) fn cached_version(&self, key: &[u8]) -> Option<Option<u64>> {
-        let active = self.active.lock().drained().version(key);
-        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.version(key));
-        active.or_else(sealed).or_else(|| {
-            let Some(tables) = self.published_tables() else { return Some(None) };
-            self.blocks_read.fetch_add(1, Relaxed);
-            tables.version(key, ReadTier::PageCache).ok()
-        })
+        let in_tables =
+            || self.published_tables().map_or(Some(None), |tables| self.version_in_tables(&tables, key));
+        self.version_in_memtables(key).or_else(in_tables)
     }
 
-    /// Evaluates a batch's conditions and additions. The error is `Pending` if a job has to read their rows first.
-    pub(super) fn evaluate_conditions(&mut self, batch: &Batch<'_>) -> Result<Sums, CommandResult> {
+    /// Evaluates a batch's conditions and additions. The error is `Pending` if a job has to do that.
+    pub(super) fn evaluate_conditions(&mut self, at: Mark, batch: &Batch<'_>) -> Result<Sums, CommandResult> {
         let blocks_before = self.blocks_read.load(Relaxed);
-        // The job reads all keys of the command, so the caches are of no use after it, or once one key needs it.
-        let mut may_read_blocks = !self.fetched.has_rows();
-        let mut in_tables = |key: &[u8]| {
-            let Some(tables) = self.published_tables() else { return Some(None) };
-            if tables.filters_rule_out(key) {
-                return Some(None);
-            }
+        let mut fetched = std::mem::take(&mut self.fetched);
+        let judged = fetched.judge(at, batch, |key, part| {
             let blocks = self.blocks_read.load(Relaxed).wrapping_sub(blocks_before);
-            if !may_read_blocks || u64::from(blocks) >= environment::limit(COMMAND_BLOCKS_MAX) {
-                return None;
-            }
-            let row = self.row_in_tables(&tables, key);
-            may_read_blocks = row.is_some();
-            row
-        };
+            self.cached_part(key, part, u64::from(blocks) < environment::limit(COMMAND_BLOCKS_MAX))
+        });
+        self.fetched = fetched;
+        judged
+    }
 
-        let known = Vec::from_iter(
-            batch.keys_read().map(|key| self.row_in_memtables(key).or_else(|| in_tables(key))),
-        );
-        self.fetched.judge_known(batch, known)
+    /// Returns what a condition needs of a row, or `None` if that needs the disk, or a block that may not be read.
+    fn cached_part(&self, key: &[u8], part: RowPart, may_read_block: bool) -> Option<Entry> {
+        let as_row = |version: Option<u64>| version.map(Versioned::without_value);
+        let in_memtables = match part {
+            RowPart::Version => self.version_in_memtables(key).map(as_row),
+            RowPart::Value => self.row_in_memtables(key),
+        };
+        if in_memtables.is_some() {
+            return in_memtables;
+        }
+        let Some(tables) = self.published_tables().filter(|tables| !tables.filters_rule_out(key)) else {
+            return Some(None);
+        };
+        match part {
+            _ if !may_read_block => None,
+            RowPart::Version => self.version_in_tables(&tables, key).map(as_row),
+            RowPart::Value => self.row_in_tables(&tables, key),
+        }
+    }
+
+    fn version_in_memtables(&self, key: &[u8]) -> Option<Option<u64>> {
+        let active = self.active.lock().drained().version(key);
+        active.or_else(|| self.sealed.iter().find_map(|sealed| sealed.memtable.version(key)))
+    }
+
+    fn version_in_tables(&self, tables: &Tables, key: &[u8]) -> Option<Option<u64>> {
+        self.blocks_read.fetch_add(1, Relaxed);
+        tables.version(key, ReadTier::PageCache).ok()
     }
 
     fn row_in_memtables(&self, key: &[u8]) -> Option<Entry> {

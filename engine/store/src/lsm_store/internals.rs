@@ -73,6 +73,10 @@ impl StoreInternals for LsmStore {
         !self.is_flush_stalled() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
     }
 
+    fn must_wait_for_room(&self, _is_leader: bool, _only_deletes: &dyn Fn() -> bool) -> bool {
+        self.stores.write_buffer().is_overfull()
+    }
+
     fn exceeds_share(&self) -> bool {
         self.stores.write_buffer().is_exceeded_by(|| self.unflushed_bytes(), || self.is_flush_stalled())
     }

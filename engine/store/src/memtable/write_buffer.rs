@@ -8,6 +8,11 @@
 //! | 5/8 | Writers are throttled, increasingly as usage rises. |
 //! | 3/4 | Shards that cannot flush reject writes, which leaves the rest to the healthy shards. |
 //! | all | All shards reject writes. |
+//! | 9/8 | All replicas stop applying entries, until flushes have made room. |
+//!
+//! Rejecting writes is not enough, because a small entry can have a large result, and many may be committed already. A
+//! follower that catches up and a replay have nothing to reject at all. The last eighth lets the writes that were in
+//! flight finish, so that a shard whose flushes are failing does not stop the reads of the others.
 //!
 //! To find the largest memtables without a node-wide sorted list, the buffer counts memtables by size class. A core
 //! then only compares its own memtables with the highest class in use.
@@ -53,6 +58,11 @@ impl WriteBuffer {
     /// Returns the bytes that all memtables currently use.
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
+    }
+
+    /// Whether committed entries have to wait before they are applied.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.used() >= self.max.saturating_add(self.max / 8)
     }
 
     /// Whether a shard with `bytes` of unflushed data must reject writes. A shard that cannot flush has to leave a

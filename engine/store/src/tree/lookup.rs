@@ -5,7 +5,7 @@
 
 use super::cache::CacheHint;
 use super::extent::Run;
-use super::files::ReadTier;
+use super::files::{QUICK_BYTES_MAX, ReadTier};
 use super::index::IndexEntry;
 use super::table::{Table, TableLayout};
 use super::{Tables, escape_key};
@@ -15,6 +15,7 @@ use crate::format::block::BlockKind;
 use crate::format::filter::hash_of;
 use crate::format::prefixes::prefix_of;
 use bytes::Bytes;
+use floe_os::large_reads;
 use floe_shard::Versioned;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,21 +25,29 @@ const HITS_MIN: u8 = 16;
 impl Tables {
     /// Returns a key's value. May block on disk I/O.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Versioned>, StoreError> {
-        self.get_within(key, ReadTier::Disk)
-    }
-
-    /// Returns a key's value without blocking. Returns `None` if the lookup needs the disk or fails.
-    pub(crate) fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.get_within(key, ReadTier::PageCache).ok()
-    }
-
-    fn get_within(&self, key: &[u8], tier: ReadTier) -> Result<Option<Versioned>, StoreError> {
         let key = escape_key(key);
         let copy = |found: &[u8]| {
-            self.split_version(found)
-                .map(|(version, value)| Versioned { version, value: Bytes::copy_from_slice(value) })
+            large_reads::hold(found.len());
+            self.copy_row(found)
         };
-        find(tables_covering(&self.runs, &key), &key, tier, copy)?.flatten().transpose()
+        find(tables_covering(&self.runs, &key), &key, ReadTier::Disk, copy)?.flatten().transpose()
+    }
+
+    /// Returns a key's value without blocking. Returns `None` if the lookup needs the disk or fails, or if the value is
+    /// too long to copy quickly.
+    pub(crate) fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        let key = escape_key(key);
+        let copy =
+            |found: &[u8]| (found.len() as u64 <= QUICK_BYTES_MAX).then(|| self.copy_row(found).ok())?;
+        match find(tables_covering(&self.runs, &key), &key, ReadTier::PageCache, copy).ok()?.flatten() {
+            Some(copied) => copied.map(Some),
+            None => Some(None),
+        }
+    }
+
+    fn copy_row(&self, stored: &[u8]) -> Result<Versioned, StoreError> {
+        let (version, value) = self.split_version(stored)?;
+        Ok(Versioned { version, value: Bytes::copy_from_slice(value) })
     }
 
     /// Returns a key's version without reading a long value.

@@ -9,11 +9,13 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
+use floe_os::large_reads;
 use floe_os::vfs::{DataPath, File};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cache::{BlockCache, DecodedBlock};
 use super::corruption::stamp_of;
+use super::files::QUICK_BYTES_MAX;
 use super::files::ReadTier;
 use super::folder::TreeFolder;
 use super::index::Partitions;
@@ -177,6 +179,7 @@ impl Table {
         kind: BlockKind,
         tier: ReadTier,
     ) -> Result<Arc<DecodedBlock>, StoreError> {
+        hold_block(kind, span.len as usize);
         self.decode(self.read(span, tier, |_| {})?.into(), span, kind, tier)
     }
 
@@ -213,7 +216,15 @@ impl Table {
             BlockKind::Index => Some(DecodedBlock::Index(IndexBlock::decode(&content))),
             BlockKind::Filter => Filter::decode(&content).map(DecodedBlock::Filter),
         };
-        self.check_read(block::read(bytes, kind, compressed).map(decode), span, tier).map(Arc::new)
+        // A long row may compress to a short block, so its size shows only here.
+        let admit = |plain_len: usize| {
+            if kind == BlockKind::Rows && tier != ReadTier::Disk && plain_len as u64 > QUICK_BYTES_MAX {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+            hold_block(kind, plain_len);
+            Ok(())
+        };
+        self.check_read(block::read(bytes, kind, compressed, admit).map(decode), span, tier).map(Arc::new)
     }
 
     /// Converts the result of a read and records any error. `Ok(None)` means that the file is not the expected
@@ -244,5 +255,14 @@ impl Drop for Table {
         if !self.is_listed() {
             self.folder.remove(self.path());
         }
+    }
+}
+
+/// Counts a long block of rows toward the memory of the thread's read. Short ones don't add up, because a read drops
+/// each before it loads the next.
+pub(super) fn hold_block(kind: BlockKind, bytes: usize) {
+    const SHORT_BYTES_MAX: usize = 64 << 10;
+    if kind == BlockKind::Rows && bytes > SHORT_BYTES_MAX {
+        large_reads::hold(bytes);
     }
 }

@@ -6,6 +6,7 @@ use crate::memtable::{Entry, HashedRows, Range, covering, successor};
 use crate::ranges::RangeTombstones;
 use crate::tree::{Cursor, ReadOptions, Tables};
 use bytes::{Bytes, BytesMut};
+use floe_os::large_reads;
 use floe_shard::{Row, RowTree, StoredKey, Versioned};
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -56,10 +57,13 @@ impl PageBuffer {
     #[inline]
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() >= SHARED_BYTES[0] {
+            large_reads::hold(bytes.len());
             return Bytes::copy_from_slice(bytes);
         }
         if self.spare.capacity() < bytes.len() {
-            self.spare = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
+            let capacity = self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]);
+            large_reads::hold(capacity);
+            self.spare = BytesMut::with_capacity(capacity);
         }
         self.copied += bytes.len();
         self.spare.extend_from_slice(bytes);
@@ -144,22 +148,21 @@ impl<'a> Layer<'a> {
 
     /// Takes the value of the next row, which is not a tombstone.
     fn take_value(&mut self, buffer: &mut PageBuffer) -> Result<Versioned, StoreError> {
-        let without_value = |version| Versioned { version, value: Bytes::new() };
         let is_keys_only = self.options.is_keys_only;
         match &mut self.rows {
             LayerRows::None => unreachable!("an exhausted layer has no row"),
             LayerRows::InMemory(entry, _) => {
                 let row = entry.take().expect("the row is not a tombstone");
-                Ok(if is_keys_only { without_value(row.version) } else { row })
+                Ok(if is_keys_only { Versioned::without_value(row.version) } else { row })
             }
             LayerRows::InTables(tables, cursor) => {
                 if is_keys_only && let Some(unread) = cursor.unread_value() {
-                    return Ok(without_value(unread.version));
+                    return Ok(Versioned::without_value(unread.version));
                 }
                 cursor.load_value()?;
                 let (version, value) = tables.split_version(cursor.value().unwrap_or_default())?;
                 Ok(if is_keys_only {
-                    without_value(version)
+                    Versioned::without_value(version)
                 } else {
                     Versioned { version, value: buffer.copy(value) }
                 })

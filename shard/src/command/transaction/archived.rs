@@ -1,7 +1,7 @@
 //! Zero-copy access to a step in its rkyv archive. The leader finds a command's keys there, and each replica
 //! evaluates the conditions there. Only the writes are deserialized, when the step is applied.
 
-use super::mutation::appended_key;
+use super::mutation::{ArchivedMutation, appended_key};
 use super::part::{ArchivedChange, ArchivedCheck, ArchivedLeaderValidatedRange, ArchivedPart, Check};
 use super::span::{Access, Span, visit_batch};
 use super::step::{
@@ -112,6 +112,21 @@ impl ArchivedPart {
     /// The spans that the part writes.
     pub(crate) fn written_spans(&self) -> impl Iterator<Item = Span<&[u8]>> {
         self.changes.iter().map(ArchivedChange::span)
+    }
+
+    /// The keys that the part mutates, each with an upper bound on how much its value grows.
+    pub(crate) fn mutated_keys(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        let growth = |mutation: &ArchivedMutation| match mutation {
+            ArchivedMutation::AddI64 { offset, .. } => offset.to_native() as usize + size_of::<i64>(),
+            ArchivedMutation::Min(bytes) | ArchivedMutation::Max(bytes) | ArchivedMutation::Append(bytes) => {
+                bytes.len()
+            }
+            ArchivedMutation::CompareAndDelete(_) => 0,
+        };
+        self.changes.iter().filter_map(move |change| match change {
+            ArchivedChange::Mutate(key, mutations) => Some((&key[..], mutations.iter().map(growth).sum())),
+            _ => None,
+        })
     }
 
     /// Visits the spans that the part writes, and then those that it reads. An append writes its whole prefix, or only

@@ -51,6 +51,7 @@ fn draw(random: &mut Random, tuning: &mut CoreTuning) {
         turn_requests_max: _,
         write_wait_ns_max: _,
         watch: _,
+        memory: _,
     } = tuning;
     let raft = &mut shard.raft;
     let thirds = *random.pick(&[1, 3, 3, 6]);

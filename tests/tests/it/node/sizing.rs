@@ -82,7 +82,7 @@ fn node_respects_cpu_quota_and_warns_about_low_memory_and_tmpfs() {
              mkdir -p data groups/pod; touch groups/cgroup.controllers groups/pod/cgroup.controllers
              echo 150000 100000 > groups/pod/cpu.max; echo {} > groups/pod/memory.max
              mount --bind groups /sys/fs/cgroup; {more}
-             exec floe node --new --dir data --listen {}",
+             exec floe node --new --dir data $options --listen {}",
             memory_mib << 20,
             address()
         );
@@ -90,10 +90,10 @@ fn node_respects_cpu_quota_and_warns_about_low_memory_and_tmpfs() {
     };
     let Some((cores, log)) = start(1024, "") else { return };
     assert_eq!(cores, 1, "a quota of one and a half processors");
-    assert!(log.contains("add up to 608 MiB") && !log.contains("cgroup allows"), "{log}");
+    assert!(log.contains("add up to 509 MiB") && !log.contains("cgroup allows"), "{log}");
     let kind = Command::new("stat").args(["-fc%T", env!("CARGO_TARGET_TMPDIR")]).output().unwrap().stdout;
     assert_eq!(log.contains("on tmpfs"), kind == b"tmpfs\n", "{log}");
-    let (_, log) = start(256, "mount -t tmpfs floe-test data").unwrap();
+    let (_, log) = start(256, "options=--set=memory_bytes=512MiB; mount -t tmpfs floe-test data").unwrap();
     assert!(log.contains("the cgroup allows 256 MiB") && log.contains("data is on tmpfs"), "{log}");
 }
 

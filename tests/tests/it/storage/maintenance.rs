@@ -132,7 +132,7 @@ fn memory_bytes_is_divided_among_budgets_that_are_not_set_explicitly() {
     let builder = Engine::builder(dir.path()).set("memory_bytes", "512MiB").set("log_memory_bytes", "32MiB");
     let engine = builder.open().unwrap();
     let budgets = ["store.write_buffer_bytes", "store.cache_bytes", "log_memory_bytes"];
-    assert_eq!(budgets.map(|name| engine.settings().get(name).unwrap()), ["128 MiB", "224 MiB", "32 MiB"]);
+    assert_eq!(budgets.map(|name| engine.settings().get(name).unwrap()), ["78 MiB", "137 MiB", "32 MiB"]);
     assert!(engine.tune(&[("log_memory_bytes", "auto")]).unwrap_err().to_string().contains("restart"));
     engine.tune(&[("log_memory_bytes", "512MiB")]).unwrap();
 }

@@ -34,7 +34,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// The coordinator behind the service, for the simulator's faults.
+    /// The coordinator behind the service.
     pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.coordinator
     }

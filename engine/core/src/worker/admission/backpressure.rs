@@ -197,6 +197,7 @@ impl Backpressure {
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
 
+        multi.retry_awaiting_room();
         let pressure = multi.pressure();
         if pressure > Pressure::None || is_disk_low && now >= self.flush_at {
             self.flush_at = now + LOW_DISK_FLUSH_INTERVAL_NS;

@@ -17,11 +17,17 @@ use floe_raft::Nanos;
 use floe_shard::{BusyReason, CoreAddr, NodeId, Refusal, ShardId};
 use std::collections::BTreeMap;
 
+/// Rows up to this size are limited only by their own send queue, so that small reads continue beside large writes.
+const SHORT_ROWS_BYTES_MAX: usize = 1 << 10;
+const SHORT_QUEUE_BYTES_MAX: usize = 256 << 10;
+
 /// The connections of a core.
 pub(crate) struct Connections {
     up: BTreeMap<CoreAddr, Connection>,
     /// A connection is considered stuck after this many checks without input.
     silent_checks_max: u64,
+    /// Rows for peers are rejected while all send queues together have this size.
+    pub(crate) queued_bytes_max: usize,
 }
 
 #[derive(Default)]
@@ -59,7 +65,7 @@ impl Connections {
     /// Creates an empty set. [`Connections::check`] must be called every `interval_ns`.
     pub(crate) fn new(election_timeout_max_ns: Nanos, interval_ns: Nanos) -> Self {
         let silent_checks_max = (5 * election_timeout_max_ns).div_ceil(interval_ns).max(4);
-        Self { up: BTreeMap::new(), silent_checks_max }
+        Self { up: BTreeMap::new(), silent_checks_max, queued_bytes_max: usize::MAX }
     }
 
     /// Applies a new election timeout. The silence counters restart, because peers may have been sending heartbeats
@@ -121,6 +127,22 @@ impl Connections {
         }
         connection.reserved_bytes += bytes;
         Ok(())
+    }
+
+    /// Like [`Connections::reserve`], for rows. Unlike requests and log entries, they count against no other budget. A
+    /// peer whose own queue is short gets its rows in any case, so that a slow peer cannot starve the others.
+    pub(crate) fn reserve_rows(
+        &mut self,
+        peer: CoreAddr,
+        bytes: usize,
+        queue_bytes_max: usize,
+    ) -> Result<(), Refusal> {
+        let total_bytes = || self.up.keys().map(|&other| self.backlog_bytes(other)).sum::<usize>();
+        let is_short = bytes <= SHORT_ROWS_BYTES_MAX || self.backlog_bytes(peer) <= SHORT_QUEUE_BYTES_MAX;
+        if !is_short && total_bytes() >= self.queued_bytes_max {
+            return Err(Refusal::Busy(BusyReason::Transport));
+        }
+        self.reserve(peer, bytes, queue_bytes_max)
     }
 
     /// The bytes that are queued for a peer, or reserved for its next frames.

@@ -6,6 +6,7 @@
 
 use crate::op::Op;
 use crate::routing::port::MS;
+use crate::worker::admission::request_limits::RequestBytes;
 use floe_raft::{Nanos, if_planted, prefetch};
 use floe_shard::CoreAddr;
 use floe_shard::request::RequestId;
@@ -75,15 +76,21 @@ pub struct Requests {
     slots: Vec<(u32, Option<Pending>)>,
     free: Vec<u32>,
     earliest: Nanos,
-    /// The number of [long polls](Op::parks) among the requests, followed by their estimated memory.
+    /// The number of [long polls](Op::parks) among the requests.
     pub(crate) polls: usize,
-    pub(crate) poll_bytes: usize,
+    pub(crate) bytes: RequestBytes,
 }
 
 impl Requests {
     /// An empty table.
     pub fn new() -> Self {
-        Self { slots: Vec::new(), free: Vec::new(), earliest: Nanos::MAX, polls: 0, poll_bytes: 0 }
+        Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            earliest: Nanos::MAX,
+            polls: 0,
+            bytes: RequestBytes::default(),
+        }
     }
 
     /// The number of requests in flight.
@@ -101,8 +108,8 @@ impl Requests {
         self.earliest = self.earliest.min(pending.deadline);
         if pending.op.is_long_poll() {
             self.polls += 1;
-            self.poll_bytes += poll_bytes(&pending.op);
         }
+        self.bytes.add(&pending.op);
         let Some(at) = self.free.pop() else {
             let at = u32::try_from(self.slots.len()).expect("requests_max is far below 2^32");
             self.slots.push((0, Some(pending)));
@@ -139,18 +146,17 @@ impl Requests {
 
     /// Removes a request, which invalidates its id.
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
-        let op = &self.get(request)?.op;
-        if op.is_long_poll() {
-            self.poll_bytes -= poll_bytes(op);
-            self.polls -= 1;
-        }
+        self.get(request)?;
         let (at, _) = split_id(request);
         let (generation, slot) = &mut self.slots[at as usize];
 
         *generation = generation.wrapping_add(1);
         if_planted!(Planted::RequestNumberReused => *generation -= 1);
         self.free.push(at);
-        slot.take()
+        let pending = slot.take()?;
+        self.polls -= usize::from(pending.op.is_long_poll());
+        self.bytes.remove(&pending.op);
+        Some(pending)
     }
 
     /// When [`Requests::expired`] next has work. This is a lower bound on all deadlines, except for the delay after
@@ -192,11 +198,6 @@ impl Default for Requests {
     fn default() -> Self {
         Self::new()
     }
-}
-
-/// Estimates the memory that a long poll uses here, in its replica and in its client session.
-fn poll_bytes(op: &Op) -> usize {
-    4 * op.size()
 }
 
 fn make_id(at: u32, generation: u32) -> RequestId {

@@ -45,7 +45,7 @@ impl ViewResponder {
         self.key_count += reads.spans.len();
 
         let (reply, key_count) = unlocked_reads::serve(&cx.config.cells, op, || cx.now)?;
-        cx.connections.reserve(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;
+        cx.connections.reserve_rows(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;
         cx.config.cells.served.count_forwarded_keys(key_count);
         Some(reply)
     }
@@ -64,7 +64,8 @@ pub(super) fn prepare_local_response(pending: &Pending, mut answer: Reply, cx: &
         if let Op::Read { is_keys_only: true, .. } = op {
             answer.drop_values();
         }
-        if let Err(refusal) = cx.connections.reserve(peer, answer.row_bytes(), cx.config.send_queue_bytes_max)
+        if let Err(refusal) =
+            cx.connections.reserve_rows(peer, answer.row_bytes(), cx.config.send_queue_bytes_max)
         {
             return Reply::Refused(refusal);
         }

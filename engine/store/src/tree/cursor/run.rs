@@ -11,6 +11,7 @@ use crate::tree::cache::{CacheHint, CacheShare, DecodedBlock};
 use crate::tree::extent::{Extent, intersection};
 use crate::tree::files::{QUICK_BYTES_MAX, ReadTier, read_ahead};
 use crate::tree::table::Table;
+use crate::tree::table::hold_block;
 use floe_os::vfs::File;
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -261,6 +262,7 @@ impl BlockReader {
                 return table.load(span, BlockKind::Rows, tier);
             }
             let wanted = self.widen(span, index_block, following, spec);
+            hold_block(BlockKind::Rows, span.len as usize);
             let bytes = table.read(wanted, tier, |file| self.maybe_read_ahead(file, wanted, table, spec))?;
             if wanted.len == span.len {
                 return table.decode(bytes.into(), span, BlockKind::Rows, tier);

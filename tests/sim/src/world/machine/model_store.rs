@@ -18,8 +18,8 @@ use floe_core::worker::MachineFactory;
 use floe_raft::{Index, Mark};
 use floe_shard::{
     BadPayload, Batch, CommandResult, Dump, DumpHead, EffectView, Fetched, Job, JobDone, KeyRange,
-    MemoryStore, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoreInternals, StoredKey,
-    Versioned, View, is_within, with_batch, with_command,
+    MemoryStore, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoreInternals, Versioned,
+    View, is_within, with_batch, with_command,
 };
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -123,18 +123,17 @@ impl ModelStore {
     }
 
     /// Evaluates a command's conditions. Returns `Pending` if a row must be fetched first.
-    fn evaluate_conditions(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
+    fn evaluate_conditions(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
         let view = rows_of(&self.rows);
         let mut fetched = std::mem::take(&mut self.fetched);
         let judged = with_batch(payload, |batch @ &Batch { command, .. }| {
             if command.conditions.is_empty() || !is_within(command, range) {
                 return CommandResult::Written;
             }
-            let known = |key: &StoredKey| self.is_in_memtable(&key.to_bytes()).then(|| row(&*view, key));
-            fetched
-                .judge(batch, |key| known(key).and_then(Result::ok))
-                .err()
-                .unwrap_or(CommandResult::Written)
+            let known = |key: &[u8], _| {
+                view.get(key).ok().filter(|_| self.is_in_memtable(&Bytes::copy_from_slice(key)))
+            };
+            fetched.judge(at, batch, known).err().unwrap_or(CommandResult::Written)
         });
         self.fetched = fetched;
         judged.unwrap_or(CommandResult::Malformed)
@@ -209,10 +208,6 @@ fn rows_of(rows: &MemoryStore) -> Arc<dyn View> {
     rows.view().expect("a memory store has views")
 }
 
-fn row(rows: &dyn View, key: &StoredKey) -> Result<Option<Versioned>, String> {
-    rows.get(&key.to_bytes())
-}
-
 /// A view for which every read counts as a disk read.
 struct OnDisk(Arc<dyn View>);
 
@@ -236,7 +231,7 @@ impl StateMachine for ModelStore {
     }
 
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        let result = match self.evaluate_conditions(payload, range) {
+        let result = match self.evaluate_conditions(at, payload, range) {
             CommandResult::Pending => {
                 let (waited, is_fetched) = &self.waited;
                 let has_all = *waited == at.index && is_fetched.load(Ordering::Relaxed);
@@ -263,7 +258,7 @@ impl StateMachine for ModelStore {
             self.written.keys.clear();
             self.flushing.0.keys.clear();
         }
-        let job = self.fetched.job(move |key| row(&*view, key));
+        let job = self.fetched.job(view);
         Box::new(move || job().inspect(|_| is_fetched.store(true, Ordering::Relaxed)))
     }
 
@@ -457,6 +452,11 @@ impl StoreInternals for ModelStore {
     /// Reads through the view, which sometimes pretends that the row is on disk.
     fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         self.view()?.get_now(key)
+    }
+
+    /// Unlike the durable store, this waits as soon as the memtables are full, so that runs get here often.
+    fn must_wait_for_room(&self, _is_leader: bool, _only_deletes: &dyn Fn() -> bool) -> bool {
+        self.pressure() == Pressure::Full
     }
 
     fn suits_wal_snapshots(&self) -> bool {
