@@ -12,6 +12,12 @@ use std::io::{BufRead, Read};
 /// byte into six (`\u0001`).
 pub const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 4096;
 
+/// The maximum number of columns in a row. A row that is stored as one value cannot have more, unless some are empty.
+pub const COLUMNS_MAX: usize = VALUE_BYTES_MAX / 2;
+
+/// A long line is parsed in pieces of this size, so that the parser needs no second copy of it.
+const PIECE_BYTES: usize = 64 << 10;
+
 /// A position between two records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordPosition {
@@ -77,11 +83,11 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Returns the CSV column with this zero-based index.
+    /// Returns the CSV column with this zero-based index. Columns beyond [`COLUMNS_MAX`] are only counted.
     pub fn cell(&self, at: usize) -> Option<&'a [u8]> {
-        let Cells { text, ends, count, .. } = self.cells;
-        let end = *ends[..*count].get(at)?;
-        text.get(at.checked_sub(1).map_or(0, |before| ends[before])..end)
+        let Cells { text, ends, .. } = self.cells;
+        let end = *ends.get(at)? as usize;
+        text.get(at.checked_sub(1).map_or(0, |before| ends[before] as usize)..end)
     }
 
     /// The number of CSV columns.
@@ -94,7 +100,8 @@ impl<'a> Record<'a> {
         let is_empty = |text: &[u8]| text.trim_ascii().is_empty();
         match self.width() {
             0 => is_empty(strip_bom(self.text)),
-            _ => (0..).map_while(|at| self.cell(at)).all(is_empty),
+            1..=COLUMNS_MAX => (0..).map_while(|at| self.cell(at)).all(is_empty),
+            _ => false,
         }
     }
 }
@@ -333,8 +340,10 @@ struct Cells {
     is_spaced: bool,
     at: CsvState,
     text: Vec<u8>,
-    /// The offset in `text` at which each column ends.
-    ends: Vec<usize>,
+    /// The offset in `text` at which each of the first [`COLUMNS_MAX`] columns ends.
+    ends: Vec<u32>,
+    /// Where the parser writes those offsets.
+    new_ends: Vec<usize>,
     count: usize,
     len: usize,
 }
@@ -343,36 +352,53 @@ impl Cells {
     fn new(separator: u8, is_spaced: bool) -> Self {
         let reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
         let at = CsvState::Begin;
-        let ends = vec![0; 32];
-        Self { reader, separator, is_spaced, at, text: Vec::new(), ends, count: 0, len: 0 }
+        let new_ends = vec![0; 256];
+        Self {
+            reader,
+            separator,
+            is_spaced,
+            at,
+            text: Vec::new(),
+            ends: Vec::new(),
+            new_ends,
+            count: 0,
+            len: 0,
+        }
     }
 
     fn clear(&mut self) {
         self.at = CsvState::Begin;
+        self.ends.clear();
         self.count = 0;
         self.len = 0;
     }
 
     /// Parses one more line of a record. Returns whether the record is complete.
     fn add(&mut self, line: &[u8]) -> bool {
-        let unspaced = self.is_spaced.then(|| self.unspaced(line));
-        let mut line = unspaced.as_deref().unwrap_or(line);
+        // Only the last piece has the line feed that can complete the record.
+        line.chunks(PIECE_BYTES).any(|piece| self.add_piece(piece))
+    }
+
+    fn add_piece(&mut self, piece: &[u8]) -> bool {
+        let unspaced = self.is_spaced.then(|| self.unspaced(piece));
+        let mut piece = unspaced.as_deref().unwrap_or(piece);
         // Unquoting never makes a column longer, so this is enough space.
-        self.text.resize(self.text.len().max(self.len + line.len() + 1), 0);
-        loop {
+        self.text.resize(self.text.len().max(self.len + piece.len() + 1), 0);
+        // The parser would treat an empty piece as the end of the input.
+        while !piece.is_empty() {
             let out = &mut self.text[self.len..];
-            let ends = &mut self.ends[self.count..];
-            let (result, read, written, ended) = self.reader.read_record(line, out, ends);
-            line = &line[read..];
+            let (result, read, written, ended) = self.reader.read_record(piece, out, &mut self.new_ends);
+            piece = &piece[read..];
             self.len += written;
             self.count += ended;
-            match result {
-                ReadRecordResult::OutputEndsFull => self.ends.resize(2 * self.ends.len(), 0),
-                ReadRecordResult::OutputFull => self.text.resize(2 * self.text.len(), 0),
-                ReadRecordResult::InputEmpty => return false,
-                ReadRecordResult::Record | ReadRecordResult::End => return true,
+            let kept = ended.min(COLUMNS_MAX - self.ends.len());
+            // A record is much shorter than 4 GiB.
+            self.ends.extend(self.new_ends[..kept].iter().map(|end| *end as u32));
+            if matches!(result, ReadRecordResult::Record | ReadRecordResult::End) {
+                return true;
             }
         }
+        false
     }
 
     /// Removes the spaces at the start of each column.
@@ -387,8 +413,10 @@ impl Cells {
 
     /// Removes the `\r` of a `\r\n` line ending from the last column.
     fn drop_return(&mut self) {
-        if let Some(last) = self.count.checked_sub(1) {
-            self.ends[last] -= 1;
+        if self.count <= COLUMNS_MAX
+            && let Some(last) = self.ends.last_mut()
+        {
+            *last -= 1;
         }
     }
 }
@@ -507,6 +535,18 @@ mod tests {
         );
         assert_eq!(found[0].1, "1;\"a;\r\n\"\"b\"\"\"");
         assert!(all("1;a\n2;\"b\n3;c\n", CSV).is_err_and(|reason| reason.contains("line 2 is never closed")));
+    }
+
+    #[test]
+    fn columns_may_span_the_pieces_of_a_long_line() {
+        let long = "x".repeat(PIECE_BYTES - 2);
+        let spaces = " ".repeat(2 * PIECE_BYTES);
+        let text = format!("\"{long}\"\"\",{spaces}a,{}b\r\nc\n", "7,".repeat(PIECE_BYTES));
+        let found = all(&text, Layout::Csv { separator: b',', is_spaced: true }).unwrap();
+        let (_, _, cells) = &found[0];
+        assert!(cells[..2] == [format!("{long}\""), "a".into()]);
+        assert_eq!(cells[PIECE_BYTES + 1..], ["7", "b"]);
+        assert_eq!(found[1].2, ["c"]);
     }
 
     #[test]

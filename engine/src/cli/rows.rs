@@ -1,12 +1,13 @@
 //! Converts between lines of TSV or NDJSON and key-value pairs, for `floe import` and `floe export`.
 
+use super::records::COLUMNS_MAX;
 use clap::ValueEnum;
 pub use floe_core::key_text::{escape, unescape};
+use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::fmt::{self, Write};
 use std::path::Path;
 
 /// The format of a file of rows.
@@ -72,7 +73,7 @@ impl Shape {
                 (self.column(line, &self.key)?, self.value.as_ref().map(|at| self.column(line, at)))
             }
             Format::Ndjson => {
-                let json = Json::parse(line)?;
+                let json = Json::parse(line, [&self.key].into_iter().chain(&self.value))?;
                 let field = |name: &String| json.field(name).map(Cow::Owned);
                 (field(&self.key)?, self.value.as_ref().map(field))
             }
@@ -88,7 +89,7 @@ impl Shape {
         if self.format == Format::Tsv {
             return names.iter().map(|name| self.column(line, name)).collect();
         }
-        let json = Json::parse(line)?;
+        let json = Json::parse(line, names)?;
         names.iter().map(|name| json.field(name).map(Cow::Owned)).collect()
     }
 
@@ -111,38 +112,115 @@ fn column_number(column: &str) -> Option<usize> {
     column.parse().ok().filter(|&number| number > 0)
 }
 
-/// A JSON row. Its values are kept as raw text, so that numbers keep their exact digits.
-enum Json<'a> {
-    Object(BTreeMap<String, &'a RawValue>),
-    Array(Vec<&'a RawValue>),
+/// Why a row with more than [`COLUMNS_MAX`] columns is rejected. The text follows the row's subject, such as "it".
+pub fn too_many_columns() -> String {
+    format!("has more than {COLUMNS_MAX} columns, which is the limit")
 }
 
-impl<'a> Json<'a> {
-    fn parse(text: &'a [u8]) -> Result<Self, String> {
-        if text.trim_ascii_start().starts_with(b"[") {
-            let array = serde_json::from_slice(text).map(Self::Array);
-            return array
-                .map_err(|error| format!("it is not a JSON array: {}", describe_json_error(text, &error)));
-        }
-        let object = serde_json::from_slice(text).map(Self::Object);
-        object.map_err(|error| format!("it is not a JSON object: {}", describe_json_error(text, &error)))
+/// Whether a JSON row is an array.
+pub fn is_json_array(text: &[u8]) -> bool {
+    text.trim_ascii_start().starts_with(b"[")
+}
+
+/// Calls `visit` with each field of a JSON object and its name, or with each element of an array. Nothing is kept, so
+/// the memory does not depend on the number of fields.
+///
+/// # Errors
+/// The text is neither an object nor an array. `visit` may have been called before that turns out.
+pub fn visit_json<'a>(
+    text: &'a [u8],
+    visit: impl FnMut(Option<&str>, &'a RawValue),
+) -> serde_json::Result<()> {
+    let mut deserializer = serde_json::Deserializer::from_slice(text);
+    match text.trim_ascii_start() {
+        [b'[', ..] => deserializer.deserialize_seq(MemberVisitor(visit))?,
+        // The parser's own message would quote the whole string.
+        [b'"', ..] => return Err(Error::custom("it is a string")),
+        _ => deserializer.deserialize_map(MemberVisitor(visit))?,
+    }
+    deserializer.end()
+}
+
+struct MemberVisitor<F>(F);
+
+impl<'a, F: FnMut(Option<&str>, &'a RawValue)> Visitor<'a> for MemberVisitor<F> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
     }
 
-    /// Returns a field by name, or an array element by number. Binary data is read from the field with the suffix
-    /// `_hex`.
-    fn field(&self, name: &str) -> Result<Vec<u8>, String> {
-        let object = match self {
-            Self::Object(object) => object,
-            Self::Array(array) => {
-                let at = column_number(name).ok_or("it is an array, whose columns are numbered from 1")?;
-                let found = array.get(at - 1).ok_or_else(|| format!("it has no column {at}"))?;
-                return text(found)?.ok_or_else(|| format!("its column {at} is null"));
+    fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<(), A::Error> {
+        while let Some((name, value)) = fields.next_entry::<String, _>()? {
+            self.0(Some(&name), value);
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(mut self, mut elements: A) -> Result<(), A::Error> {
+        while let Some(value) = elements.next_element()? {
+            self.0(None, value);
+        }
+        Ok(())
+    }
+}
+
+/// The requested fields of a JSON row. Their values are kept as raw text, so that numbers keep their exact digits.
+struct Json<'a, 'n> {
+    is_array: bool,
+    fields: Vec<JsonField<'a, 'n>>,
+}
+
+struct JsonField<'a, 'n> {
+    name: &'n str,
+    /// The name as the number of an array's element.
+    number: Option<usize>,
+    value: Option<&'a RawValue>,
+    /// The value of the field that has the name with the suffix `_hex`.
+    hex: Option<&'a RawValue>,
+}
+
+impl<'a, 'n> Json<'a, 'n> {
+    fn parse(text: &'a [u8], names: impl IntoIterator<Item = &'n String>) -> Result<Self, String> {
+        let unseen =
+            |name: &'n String| JsonField { name, number: column_number(name), value: None, hex: None };
+        let mut fields = Vec::from_iter(names.into_iter().map(unseen));
+        let mut count = 0;
+        let visited = visit_json(text, |name, value| {
+            count += 1;
+            for field in &mut fields {
+                match name {
+                    None if field.number == Some(count) => field.value = Some(value),
+                    Some(name) if name == field.name => field.value = Some(value),
+                    Some(name) if name.strip_suffix("_hex") == Some(field.name) => field.hex = Some(value),
+                    _ => {}
+                }
             }
-        };
-        if let Some(found) = object.get(name) {
+        });
+        let is_array = is_json_array(text);
+        if let Err(error) = visited {
+            let kind = if is_array { "array" } else { "object" };
+            return Err(format!("it is not a JSON {kind}: {}", describe_json_error(text, &error)));
+        }
+        if count > COLUMNS_MAX {
+            return Err(format!("it {}", too_many_columns()));
+        }
+        Ok(Self { is_array, fields })
+    }
+
+    /// Returns a requested field by name, or an array element by number. Binary data is read from the field with the
+    /// suffix `_hex`.
+    fn field(&self, name: &str) -> Result<Vec<u8>, String> {
+        let field = self.fields.iter().find(|field| field.name == name).expect("the field was requested");
+        if self.is_array {
+            let at = field.number.ok_or("it is an array, whose columns are numbered from 1")?;
+            let found = field.value.ok_or_else(|| format!("it has no column {at}"))?;
+            return text(found)?.ok_or_else(|| format!("its column {at} is null"));
+        }
+        if let Some(found) = field.value {
             return text(found)?.ok_or_else(|| format!("its field \"{name}\" is null"));
         }
-        let hex = object.get(&format!("{name}_hex")).ok_or_else(|| format!("it has no field \"{name}\""))?;
+        let hex = field.hex.ok_or_else(|| format!("it has no field \"{name}\""))?;
         let bytes = text(hex)?.and_then(|hex| from_hex(std::str::from_utf8(&hex).ok()?));
         bytes.ok_or_else(|| format!("its field \"{name}_hex\" is not hexadecimal"))
     }
@@ -157,6 +235,7 @@ fn describe_json_error(text: &[u8], error: &serde_json::Error) -> String {
     let line = text.split(|&byte| byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
     match line.get(error.column().saturating_sub(1)..) {
         Some(rest) if !rest.is_empty() && !error.is_eof() => {
+            let rest = &rest[..rest.len().min(4 * SHOWN_MAX)];
             let shown: String = String::from_utf8_lossy(rest).chars().take(SHOWN_MAX).collect();
             format!("{reason} at \"{}\"", escape(shown.as_bytes()))
         }
@@ -178,8 +257,9 @@ fn text(value: &RawValue) -> Result<Option<Vec<u8>>, String> {
 
 /// Decodes hexadecimal digits, two per byte.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Vec<_> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    digits.len().is_multiple_of(2).then(|| digits.chunks(2).map(|two| (two[0] * 16 + two[1]) as u8).collect())
+    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    pairs.iter().map(|&[high, low]| Some((digit(high)? * 16 + digit(low)?) as u8)).collect()
 }
 
 /// Formats a row as a line, including the line ending.

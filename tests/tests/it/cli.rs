@@ -6,5 +6,6 @@ mod file_faults;
 pub mod files;
 mod full_output;
 mod import_keys;
+mod import_memory;
 mod processes;
 mod scripting;

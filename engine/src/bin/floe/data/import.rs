@@ -4,8 +4,8 @@
 //!
 //! 1. `source` decompresses the input (`compression`) and converts it to UTF-8. `nested` extracts the rows from a
 //!    larger JSON document.
-//! 2. `parser` detects the format, the header and the key columns. `cli/records.rs` splits the text into records, and
-//!    `table_shape` checks their shape.
+//! 2. `parser` detects the format, the header and the key columns from a `sample`. `cli/records.rs` splits the text
+//!    into records, and `table_shape` checks their shape.
 //! 3. `loader` tracks which records have been acknowledged, and `lanes` batches the rows per shard.
 //!
 //! `progress_file` saves the progress in a file, `resume` checks that saved progress is still valid, and `duplicates`
@@ -19,6 +19,7 @@ mod nested;
 mod parser;
 mod progress_file;
 mod resume;
+mod sample;
 mod source;
 mod table_shape;
 

@@ -20,9 +20,10 @@ use std::time::{Duration, Instant};
 
 /// How often progress is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// The maximum number of records after the checkpoint. The byte window does not limit bad and blank records, which can
-/// pile up behind an unacknowledged row.
+/// The maximum number of records after the checkpoint, which can pile up behind one unacknowledged row.
 const RECORDS_MAX: usize = 1 << 20;
+/// How many of them may be bad or blank. The byte window does not limit these, and each bad one holds a message.
+const NON_ROWS_MAX: usize = 1 << 16;
 /// The maximum number of bad rows that are listed individually.
 const LISTED_MAX: usize = 20;
 
@@ -57,6 +58,8 @@ pub struct Loader {
     pub progress_file: Option<ProgressFile>,
     /// The records after the checkpoint, in file order.
     pending: VecDeque<PendingRecord>,
+    /// The number of records in `pending` that are skipped or bad.
+    non_rows: usize,
     /// The number of records that have left `pending` in this run.
     settled: u64,
     saved_at: Instant,
@@ -81,6 +84,7 @@ impl Loader {
             bar,
             progress_file,
             pending: VecDeque::new(),
+            non_rows: 0,
             settled: 0,
             saved_at: Instant::now(),
             warned: Vec::new(),
@@ -135,6 +139,7 @@ impl Loader {
         }
 
         self.pending.push_back(PendingRecord { line: record.line, end: record.end, state });
+        self.non_rows += usize::from(row.is_none());
         if let Some((key, value)) = row {
             self.duplicates.add(record.line, &key);
             key.as_ref().clone_into(&mut self.last_key);
@@ -143,7 +148,10 @@ impl Loader {
         }
 
         self.advance_checkpoint();
-        while self.lanes.bytes() > self.window_bytes || self.pending.len() > RECORDS_MAX {
+        while self.lanes.bytes() > self.window_bytes
+            || self.pending.len() > RECORDS_MAX
+            || self.non_rows > NON_ROWS_MAX
+        {
             self.await_oldest_record()?;
         }
         Ok(())
@@ -171,11 +179,13 @@ impl Loader {
         while let Some(PendingRecord { line, end, state }) = self.pending.pop_front_if(is_settled) {
             match state {
                 RecordState::Bad(reason) => {
+                    self.non_rows -= 1;
                     self.checkpoint.bad += 1;
                     self.list_bad(line, reason);
                 }
                 RecordState::Written => self.checkpoint.rows += 1,
-                RecordState::Skipped | RecordState::InFlight => {}
+                RecordState::Skipped => self.non_rows -= 1,
+                RecordState::InFlight => {}
             }
             debug_assert!(
                 end.offset >= self.checkpoint.end.offset,

@@ -12,6 +12,10 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 /// A name is cut off after this many bytes, because none that long is looked for.
 const NAME_BYTES_MAX: usize = 1024;
+/// The hint considers only this many fields of a document.
+const HINT_FIELDS_MAX: usize = 4096;
+/// The input is converted in pieces of this size, because the result may be several times as long.
+const PIECE_BYTES: usize = 64 << 10;
 
 /// Follows the structure of JSON without validating it.
 #[derive(Default)]
@@ -152,7 +156,8 @@ impl<R: BufRead> Read for NestedRows<R> {
         while self.at == self.out.len() {
             self.out.clear();
             self.at = 0;
-            let bytes = self.text.fill_buf()?.to_vec();
+            let bytes = self.text.fill_buf()?;
+            let bytes = bytes[..bytes.len().min(PIECE_BYTES)].to_vec();
             self.text.consume(bytes.len());
             if bytes.is_empty() {
                 if self.lexer.depth > 0 {
@@ -187,6 +192,9 @@ pub fn hint(head: &[u8]) -> Option<String> {
         match fields.last_mut() {
             _ if lexer.depth == 0 => break,
             _ if lexer.depth == 1 && byte == b':' => {
+                if fields.len() == HINT_FIELDS_MAX {
+                    break;
+                }
                 fields.push((String::from_utf8_lossy(&lexer.string).into(), Vec::new()));
             }
             Some((_, tokens)) if tokens.len() < 4 => tokens.push(byte),

@@ -4,15 +4,15 @@
 //! Anything not specified on the command line is inferred from the file's extension and its first records. If the
 //! input is ambiguous, the import fails and names the option to add, instead of guessing.
 
+use super::sample::Sample;
 use super::table_shape::TableShape;
 use crate::data::formats::Format;
-use floe::cli::records::{Layout, Record, Records, is_spaced};
-use floe::rows::{self, Row, Shape, escape, unescape};
+use floe::cli::records::{COLUMNS_MAX, Layout, RECORD_BYTES_MAX, Record, Records, is_spaced};
+use floe::rows::{self, Row, Shape, escape, too_many_columns, unescape};
 use floe::{CommandError, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use serde_json::Value;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
 use std::io::BufRead;
 
 /// The maximum number of records sampled for detection.
@@ -55,34 +55,6 @@ pub struct RowParser {
     records_before_rows: u64,
     /// Whether it is still undecided if backslashes are escapes. Deciding that requires the whole text.
     may_have_escapes: bool,
-}
-
-/// A record sampled for detection.
-struct Sample {
-    number: u64,
-    line: u64,
-    text: Vec<u8>,
-    /// The record's columns. This is empty for a JSON object.
-    cells: Vec<String>,
-}
-
-impl Sample {
-    fn filled(&self) -> usize {
-        self.cells.iter().filter(|cell| !cell.is_empty()).count()
-    }
-
-    /// Whether the record has a header cell or a JSON field with this name.
-    fn has_name(&self, name: &str) -> bool {
-        let fields = || serde_json::from_slice::<BTreeMap<String, &RawValue>>(&self.text);
-        self.find(name).is_some() || fields().is_ok_and(|fields| fields.contains_key(name))
-    }
-
-    /// Finds a column by name. An exact match is preferred to a case-insensitive one.
-    fn find(&self, name: &str) -> Option<usize> {
-        let exact = self.cells.iter().position(|cell| cell == name);
-        let name = name.to_lowercase();
-        exact.or_else(|| self.cells.iter().position(|cell| cell.to_lowercase() == name))
-    }
 }
 
 /// Escapes, truncates and quotes text for use in a message.
@@ -175,9 +147,9 @@ impl RowParser {
         if layout == Layout::Values && options.comment.is_some() {
             return Err("--comment needs one row per line, but this JSON has another layout".into());
         }
-        let sample = head.sample(layout, format);
+        let sample = head.sample(layout, format)?;
         let columns = Columns::find(options, format, &sample)?;
-        let is_table = sample.first().is_some_and(|first| !first.cells.is_empty());
+        let is_table = sample.first().is_some_and(|first| first.width() > 0);
         let (columns, header) =
             if is_table { find_header(columns, format, options.header, &sample)? } else { (columns, None) };
 
@@ -186,9 +158,9 @@ impl RowParser {
             None => sample.first().map_or(0, |first| first.number),
         };
         let rows = &sample[header.map_or(0, |at| at + 1)..];
-        let widths: Vec<_> = rows.iter().map(|row| row.cells.len()).collect();
+        let widths: Vec<_> = rows.iter().map(Sample::width).collect();
         let table_shape = (is_table && format != Format::Ndjson)
-            .then(|| TableShape::new(layout, header.map(|at| sample[at].cells.len()), &widths));
+            .then(|| TableShape::new(layout, header.map(|at| sample[at].width()), &widths));
 
         let format = if format == Format::Ndjson { rows::Format::Ndjson } else { rows::Format::Tsv };
         let is_tsv = layout == Layout::Lines && format == rows::Format::Tsv;
@@ -321,8 +293,11 @@ impl RowParser {
 /// Empties the lines that are comments, so that they do not affect the detection. All lines keep their numbers.
 fn without_comments(text: &[u8], comment: Option<u8>) -> Cow<'_, [u8]> {
     let Some(comment) = comment else { return text.into() };
-    let lines = text.split_inclusive(|&byte| byte == b'\n');
-    Vec::from_iter(lines.map(|line| if line[0] == comment { b"\n" } else { line })).concat().into()
+    let mut kept = Vec::new();
+    for line in text.split_inclusive(|&byte| byte == b'\n') {
+        kept.extend_from_slice(if line[0] == comment { b"\n" } else { line });
+    }
+    kept.into()
 }
 
 fn check_sizes((key, value): Row<'_>) -> Result<Row<'_>, String> {
@@ -347,13 +322,9 @@ fn named_separator(text: &[u8]) -> Option<u8> {
 fn is_exported(format: Format, sample: &[Sample]) -> bool {
     let Some(first) = sample.first() else { return false };
     match format {
-        Format::Tsv => sample.iter().all(|row| row.cells.len() == 2 && unescape(&row.text).is_ok()),
-        Format::Csv => first.cells == ["key", "value"],
-        Format::Ndjson => {
-            let fields: Option<BTreeMap<String, &RawValue>> = serde_json::from_slice(&first.text).ok();
-            let names: Vec<_> = fields.iter().flat_map(BTreeMap::keys).map(String::as_str).collect();
-            matches!(names[..], ["key" | "key_hex", "value" | "value_hex"])
-        }
+        Format::Tsv => sample.iter().all(|row| row.width() == 2 && unescape(&row.text).is_ok()),
+        Format::Csv => first.cells().eq(["key", "value"]),
+        Format::Ndjson => first.is_exported_object(),
     }
 }
 
@@ -386,7 +357,7 @@ fn find_header(
     let widest = sample.iter().map(Sample::filled).max().unwrap_or(0);
     let is_title = |row: &Sample| {
         let filled = row.filled();
-        2 * filled < widest || (filled == 1 && widest > 1 && !row.cells[0].is_empty())
+        2 * filled < widest || (filled == 1 && widest > 1 && row.cell(0).is_some_and(|cell| !cell.is_empty()))
     };
     let first = sample.iter().position(|row| !is_title(row)).unwrap_or(0);
     let header = match has_header {
@@ -412,17 +383,16 @@ fn find_header(
 /// Guesses whether the first record is a header, by looking for a non-numeric cell above a numeric column. Returns
 /// `None` if that is unclear. The first column's name may be empty.
 fn looks_like_header(sample: &[Sample]) -> Option<bool> {
-    let is_number = |cell: &String| {
+    let is_number = |cell: Cow<'_, str>| {
         cell.contains(|c: char| c.is_ascii_digit())
             && !cell.contains(|c: char| c.is_alphabetic() && !"eETZ".contains(c))
     };
     let (first, rows) = sample.split_first()?;
-    let is_named = |(at, name): (usize, &String)| {
-        let mut below =
-            rows.iter().filter_map(|row| row.cells.get(at)).filter(|cell| !cell.is_empty()).peekable();
+    let is_named = |(at, name): (usize, Cow<'_, str>)| {
+        let mut below = rows.iter().filter_map(|row| row.cell(at)).filter(|cell| !cell.is_empty()).peekable();
         (at == 0 || !name.is_empty()) && !is_number(name) && below.peek().is_some() && below.all(is_number)
     };
-    match (first.cells.iter().enumerate().any(is_named), first.cells.iter().any(is_number)) {
+    match (first.cells().enumerate().any(is_named), first.cells().any(is_number)) {
         (true, false) => Some(true),
         (false, true) => Some(false),
         // This is ambiguous: it could be a header of years, or a row with a missing number.
@@ -445,7 +415,6 @@ impl Head<'_> {
     ) -> Result<(Format, Layout), String> {
         let text = self.text.trim_ascii_start();
         let is_tsv = options.format.is_none() && by_extension == Some(Format::Tsv);
-        let separator = if is_tsv && text.contains(&b'\t') { Some(b'\t') } else { self.separator() };
         let is_json = match text {
             [b'{', ..] => true,
             [b'[', rest @ ..] => {
@@ -453,6 +422,12 @@ impl Head<'_> {
             }
             _ => false,
         };
+        // Only JSON can have many rows in one line.
+        if !is_json && self.text.get(..RECORD_BYTES_MAX).is_some_and(|start| !start.contains(&b'\n')) {
+            return Err(format!("line 1 is longer than any row can be ({RECORD_BYTES_MAX} bytes)"));
+        }
+        let separator = || if is_tsv && text.contains(&b'\t') { Some(b'\t') } else { self.separator() };
+        let separator = LazyCell::new(separator);
         // A program that writes a header usually also quotes the columns that need it.
         let is_named = options.key.iter().chain(&options.value).any(|columns| is_named(columns));
         let has_quotes = options.escaped.is_none() && (is_named || self.is_quoted());
@@ -461,7 +436,7 @@ impl Head<'_> {
         let format = match (options.format, by_extension) {
             (Some(format), _) | (None, Some(format @ (Format::Csv | Format::Ndjson))) => format,
             (None, None) if is_json => Format::Ndjson,
-            (None, _) => match separator {
+            (None, _) => match *separator {
                 Some(b'\t') => tabbed,
                 Some(_) => Format::Csv,
                 None if is_tsv || text.is_empty() => Format::Tsv,
@@ -496,11 +471,11 @@ impl Head<'_> {
         let mut best_score = (0, 1);
         let mut best_separator = None;
         for separator in *b"\t;,|" {
-            let widths: Vec<_> = self
-                .sample(Layout::Csv { separator, is_spaced: true }, Format::Csv)
-                .iter()
-                .map(|record| record.cells.len())
-                .collect();
+            let mut widths = Vec::new();
+            self.visit_first_records(Layout::Csv { separator, is_spaced: true }, |record| {
+                widths.push(record.width());
+                true
+            });
             let counted =
                 widths.iter().map(|width| (widths.iter().filter(|other| *other == width).count(), *width));
             let (count, width) = counted.max().unwrap_or((0, 0));
@@ -526,11 +501,11 @@ impl Head<'_> {
             && columns.all(|column| column.len() > 1 && column[0] == b'"' && column.ends_with(b"\""))
     }
 
-    /// Returns the first records that are not blank.
-    fn sample(&self, layout: Layout, format: Format) -> Vec<Sample> {
+    /// Calls `visit` with the first records that are not blank, until it returns false.
+    fn visit_first_records(&self, layout: Layout, mut visit: impl FnMut(&Record<'_>) -> bool) {
         let mut records = Records::new(self.text, layout);
-        let mut sample = Vec::new();
-        while sample.len() < SAMPLE_MAX
+        let mut visited = 0;
+        while visited < SAMPLE_MAX
             && let Ok(Some(record)) = records.next()
         {
             let is_truncated =
@@ -541,21 +516,35 @@ impl Head<'_> {
             {
                 continue;
             }
-            let text = |cell: &[u8]| String::from_utf8_lossy(cell).trim().to_owned();
-            let cells = match format {
-                Format::Csv => (0..).map_while(|at| record.cell(at)).map(text).collect(),
-                Format::Tsv => record.text.split(|&byte| byte == b'\t').map(text).collect(),
-                Format::Ndjson => {
-                    let array: Vec<Value> = serde_json::from_slice(record.text).unwrap_or_default();
-                    array
-                        .iter()
-                        .map(|value| value.as_str().map_or(value.to_string(), str::to_owned))
-                        .collect()
-                }
-            };
-            sample.push(Sample { number: record.number, line: record.line, text: record.text.into(), cells });
+            visited += 1;
+            if !visit(&record) {
+                break;
+            }
         }
-        sample
+    }
+
+    /// Returns the first records that are not blank. A later record with too many columns is left out, and the import
+    /// lists it as bad.
+    ///
+    /// # Errors
+    /// The first record has too many columns.
+    fn sample(&self, layout: Layout, format: Format) -> Result<Vec<Sample>, String> {
+        let mut sample = Vec::new();
+        let mut columns = 0;
+        let mut too_wide_line = None;
+        self.visit_first_records(layout, |record| {
+            match Sample::of(record, format) {
+                Some(sampled) => {
+                    columns += sampled.width();
+                    sample.push(sampled);
+                }
+                None if sample.is_empty() => too_wide_line = Some(record.line),
+                None => {}
+            }
+            // Two records of any width fit, because a header is recognized by the row below it.
+            too_wide_line.is_none() && columns <= COLUMNS_MAX
+        });
+        too_wide_line.map_or(Ok(sample), |line| Err(format!("line {line} {}", too_many_columns())))
     }
 }
 

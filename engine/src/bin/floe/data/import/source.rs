@@ -3,6 +3,7 @@
 
 use super::compression::Compression;
 use super::nested::NestedRows;
+use bytes::Bytes;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use floe::cli::records::RECORD_BYTES_MAX;
 use indicatif::ProgressBar;
@@ -18,7 +19,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// The text of a file or of standard input.
 pub struct Source {
     /// The beginning of the text.
-    pub head: Vec<u8>,
+    pub head: Bytes,
     /// Whether `head` is the entire text.
     pub is_whole: bool,
     /// A reader of the whole text, including `head`.
@@ -77,6 +78,7 @@ impl Source {
             // Detection needs at least one complete row, and the first one may be long.
             rest.by_ref().take(RECORD_BYTES_MAX as u64).read_until(b'\n', &mut head)?;
         }
+        let head = Bytes::from(head);
         let is_whole = rest.fill_buf()?.is_empty();
         let text = Box::new(Cursor::new(head.clone()).chain(rest));
         Ok(Self { head, is_whole, text, conversions: Vec::new() })
@@ -89,8 +91,9 @@ impl Source {
         }
         let len = 2 * self.head.len() as u64;
         let mut rest = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
-        self.head.clear();
-        rest.by_ref().take(len).read_to_end(&mut self.head)?;
+        let mut head = Vec::new();
+        rest.by_ref().take(len).read_to_end(&mut head)?;
+        self.head = head.into();
         self.is_whole = rest.fill_buf()?.is_empty();
         self.text = Box::new(Cursor::new(self.head.clone()).chain(rest));
         Ok(true)
@@ -120,7 +123,7 @@ impl Source {
         let with_bom = Encoding::for_bom(&self.head).map(|(encoding, _)| encoding);
         if with_bom == Some(UTF_8) {
             self.text.consume(BYTE_ORDER_MARK.len());
-            self.head.drain(..BYTE_ORDER_MARK.len());
+            self.head = self.head.slice(BYTE_ORDER_MARK.len()..);
             return Ok(Some(self));
         }
         let guessed = if requested.is_none() { unmarked_utf_16(&self.head) } else { None };
@@ -234,6 +237,7 @@ impl<R: BufRead> Read for Decoded<R> {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         while self.at == self.out.len() && !self.is_done {
             let bytes = self.text.fill_buf()?;
+            let bytes = &bytes[..bytes.len().min(BUFFER_BYTES)];
             let is_last = bytes.is_empty();
             // Leave extra room for output from bytes that the decoder buffered in the previous call.
             self.out.resize(3 * bytes.len() + 16, 0);

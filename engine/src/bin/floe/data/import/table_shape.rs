@@ -4,7 +4,8 @@
 //! rejected as a bad row. One that is well-formed but looks like such an accident is imported with a warning.
 
 use crate::output::counted;
-use floe::cli::records::{Layout, Record, lines, stray_quote};
+use floe::cli::records::{COLUMNS_MAX, Layout, Record, lines, stray_quote};
+use floe::rows::too_many_columns;
 
 /// The expected number of columns in a table's rows.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +63,10 @@ impl TableShape {
     }
 
     fn width_fault(&self, record: &Record<'_>) -> Option<String> {
+        // A shorter record cannot have too many columns, which saves counting them.
+        if record.text.len() >= COLUMNS_MAX && self.width(record) > COLUMNS_MAX {
+            return Some(format!("it {}", too_many_columns()));
+        }
         let header_width = self.header_width?;
         let width = self.width(record);
         // Some programs end every row with a separator, which is harmless. If only this row has one, its columns
