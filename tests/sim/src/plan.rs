@@ -287,6 +287,8 @@ pub struct RunPlan {
     pub merges: bool,
     /// Whether all features run together: see [`RunPlan::combine_all_features`].
     pub is_combined: bool,
+    /// Whether one of the nodes that a disaster hits comes back with an empty directory, instead of staying lost.
+    pub empties_a_survivor: bool,
     /// The limits of the shards' session tables, which hold the results of exactly-once writes.
     pub sessions: SessionLimits,
     /// Until this time, nodes report a release without session expiry, so session tables follow the older rules.
@@ -615,6 +617,7 @@ impl RunPlan {
     pub fn add_merges(&mut self) {
         self.make_elastic();
         self.merges = true;
+        self.empties_a_survivor = (3..6).contains(&(self.seed % 7));
         self.shards = 1;
         if (2..7).contains(&(self.seed % 13)) {
             // Two voters can survive the loss of a majority only if there were five.
@@ -689,6 +692,7 @@ impl RunPlan {
             splits: false,
             merges: false,
             is_combined: false,
+            empties_a_survivor: false,
             sessions: SessionLimits::default(),
             upgraded_at: 0,
             has_adversarial_drift: false,

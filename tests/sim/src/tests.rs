@@ -199,6 +199,32 @@ fn recovery_fills_an_empty_split_child_from_its_parent() -> Result<(), Violation
     Ok(())
 }
 
+/// A voter of a split's child counts even if it does not exist yet, because its node creates it on demand. A node that
+/// has lost its directory never does.
+#[test]
+fn recovery_does_not_count_an_emptied_node_as_a_voter() -> Result<(), Violation> {
+    let mut plan = RunPlan {
+        shards: 1,
+        meta: MetaShardMode::Elastic,
+        splits: true,
+        merges: true,
+        ..RunPlan::quiet(1, 3)
+    };
+    plan.load.has_transactions = true;
+    plan.machine = Machine::ModelStore;
+    let mut cluster = Cluster::new(plan);
+    cluster.require_settled()?;
+    cluster.world.disaster_phase.has_begun = true;
+    cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
+    cluster.run_for(2 * SEC)?;
+    assert_eq!(cluster.world.shards.len(), 2);
+    cluster.world.retire_node(1, "it is lost".into());
+    cluster.world.end_node(&mut cluster.checkers, 1, Crash::Power);
+    cluster.empty_node(2);
+    cluster.run_for(5 * SEC)?;
+    cluster.recover_and_check(&[1])
+}
+
 /// The unreachable peer stops announcing its address once one of its cores is connected, and that may not be the core
 /// that handles reports.
 #[test]

@@ -134,6 +134,8 @@ pub struct Missed {
     /// The replica that the placement driver's directory listed for this node when it last heard from this data
     /// directory.
     pub listed: Option<ReplicaId>,
+    /// Whether the node does not create the voter, because that may have existed in a directory that it has lost.
+    pub is_refused: bool,
 }
 
 impl ClusterState {

@@ -30,6 +30,8 @@
 //!   take effect late.
 //! - Nodes are surveyed one after another, so a survey is not an atomic snapshot. An order is therefore made only
 //!   if two consecutive surveys agree on it.
+//! - A recovery begins only if the survivors that have data are connected to each other. Otherwise it could hold some
+//!   shards and then wait in vain for others to elect a leader.
 //!
 //! # Submodules
 //!
@@ -78,6 +80,12 @@ pub enum RecoveryError {
     UnknownNode(u64),
     #[error("node {0} has replicas, but no survivor knows its address: list it as an endpoint, or as lost")]
     UnknownAddress(u64),
+    /// Two survivors with data have no connection, so the majorities that the plan counts on may not exist.
+    #[error(
+        "nodes {0} and {1} are not connected: see their logs. If one is rejected, for example as an older copy, stop \
+         it and name it as lost"
+    )]
+    NotConnected(u64, u64),
     /// A node's survey contains a descriptor that cannot be decoded.
     #[error("node {node}: {error}")]
     InvalidSurvey { node: u64, error: BadDescriptor },
@@ -148,8 +156,17 @@ pub struct Survey {
     pub plan: StoredPlan,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
-    /// Shards whose replicas it has destroyed, each with the lowest replica id that it would still accept.
+    /// Shards whose replicas it has destroyed or refuses to create, each with the lowest replica id that it would
+    /// still accept.
     pub tombstones: Vec<(u64, u64)>,
+}
+
+impl Survey {
+    /// Whether the node's directory has never had a replica. The node has either just joined, or has lost its
+    /// directory and is rejected by its peers. A recovery relies on it for nothing.
+    fn is_blank(&self) -> bool {
+        self.replicas.is_empty() && self.tombstones.is_empty()
+    }
 }
 
 impl StoredPlan {

@@ -22,6 +22,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const SURVEY_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// How long survivors that have just started may take to connect to each other.
+const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A recovery gives up if no shard makes progress for this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -30,7 +32,8 @@ impl Connector {
     /// `endpoints` is a surviving node.
     ///
     /// # Errors
-    /// A node that is not listed as lost does not respond, or one that is listed does.
+    /// A node that is not listed as lost does not respond, or one that is listed does. Or two survivors with data
+    /// are not connected to each other.
     pub fn plan_recovery(
         &self,
         endpoints: &[impl AsRef<str>],
@@ -164,6 +167,7 @@ impl<'a> RecoveryRun<'a> {
             return Err(still_running(*node, address));
         }
 
+        let surveys = run.await_connections(surveys)?;
         let plan = run.recoverer.assess(&surveys).map_err(rejected)?;
         let is_missing = |key: &[u8]| plan.missing.iter().any(|range| range.start == key);
         match options.found_empty.iter().find(|key| !plan.is_begun && !is_missing(key)) {
@@ -173,6 +177,19 @@ impl<'a> RecoveryRun<'a> {
             ))),
             None => Ok((run, plan)),
         }
+    }
+
+    /// Repeats the surveys until they show that the survivors are connected to each other.
+    fn await_connections(&mut self, mut surveys: Vec<Survey>) -> Result<Vec<Survey>, ClusterError> {
+        let began = clock::now();
+        while let Err(error) = Recoverer::check_connections(&surveys) {
+            if Duration::from_nanos(clock::now() - began) > CONNECTIONS_TIMEOUT {
+                return Err(rejected(error));
+            }
+            sleep(SURVEY_AGAIN_AFTER);
+            surveys = self.survey_all(None)?;
+        }
+        Ok(surveys)
     }
 
     /// Surveys the known survivors, and then any others that they know of.

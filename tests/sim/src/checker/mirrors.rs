@@ -47,8 +47,10 @@ impl RowHistory {
         deleted
     }
 
-    /// Records the rows of a range that a recovery has rolled back, and that continues from `version`.
-    pub fn on_rolled_back(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) {
+    /// Records the rows of a range that a recovery has rolled back, and that continues from `version`. Returns the
+    /// keys whose rows have changed.
+    pub fn on_rolled_back(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) -> Vec<Bytes> {
+        let mut changed = Vec::new();
         for row in rows {
             self.0.entry(row.key.clone()).or_default();
         }
@@ -62,8 +64,10 @@ impl RowHistory {
                     None => now,
                 };
                 history.insert(version, (row, written_at));
+                changed.push(key.clone());
             }
         }
+        changed
     }
 
     /// A key's row as of a version.

@@ -2,7 +2,7 @@
 //!
 //! The nodes are lost in the middle of faults, splits, merges and transactions. At least one survives. The operator
 //! then runs the production planner of `floe recover`. Meanwhile its runs are interrupted, survivors lose power,
-//! and the lost nodes return.
+//! and the lost nodes return. In some runs, one of the survivors has lost its directory.
 //!
 //! A recovery deliberately violates Raft's guarantees, so the Raft checkers stop at the loss. Transactions
 //! continue, and are still checked. This phase also puts to a separate set of rows, which are never deleted, and
@@ -13,11 +13,13 @@
 //!   its plan.
 //! - Every write that a surviving member had is still there, and no key gets a version that a lost node had
 //!   assigned.
+//! - Only the ranges that the operator saw in the first plan lose writes.
 //! - In the end, the ranges cover each key exactly once, all shards serve and have their voters, and no lock
 //!   remains.
 //!
 //! A combined run repeats this for as long as two nodes are left. Its watches and expiry continue throughout.
 
+mod emptied;
 mod fork;
 mod lost_nodes;
 mod rollbacks;
@@ -39,7 +41,7 @@ use floe_core::placement::recovery::{
 };
 use floe_raft::Nanos;
 use floe_shard::ownership::Service;
-use floe_shard::{Descriptor, MultiRaft, ShardId};
+use floe_shard::{Descriptor, KeyRange, MultiRaft, ShardId};
 use std::collections::BTreeMap;
 
 const TIMEOUT_NS: Nanos = 120 * SEC;
@@ -54,6 +56,10 @@ pub(crate) struct Disaster {
     /// The puts that were acknowledged.
     acknowledged: Vec<AcknowledgedPut>,
     survivors: Vec<usize>,
+    /// The survivor that has lost its directory.
+    emptied: Option<usize>,
+    /// The ranges that may lose writes, according to the plan that the operator saw before this recovery began.
+    listed: Option<Vec<KeyRange>>,
     rollbacks: rollbacks::Rollbacks,
 }
 
@@ -76,6 +82,11 @@ fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
 }
 
 impl Disaster {
+    /// Whether the plan has told the operator that this key may lose writes.
+    pub(crate) fn is_listed(&self, key: &[u8]) -> bool {
+        self.listed.iter().flatten().any(|range| range.contains(key))
+    }
+
     /// Returns the newest version of a row that a surviving member has in its state or in the committed part of its
     /// log.
     fn newest_surviving_version(&self, world: &World, checkers: &ReplicaCheckers, key: &Key) -> u64 {
@@ -187,22 +198,13 @@ impl Cluster {
         self.run_for(SEC)?;
         self.workload.traffic = Traffic::None;
         self.require_lost_nodes_stopped()?;
+        self.retire_emptied_node();
         self.run_until_resolved(|cluster| cluster.disaster.find_unrecovered(&cluster.world))?;
         self.require_transactions_finished()?;
         self.world.rare_events.commits_after_loss = self.world.rare_events.commits - commits;
 
         for (key, survived) in survived_versions {
-            let leader_versions = self.world.multi_rafts().flat_map(|(_, multi)| {
-                multi.glances().filter_map(|glance| {
-                    glance.leads_in.and(version_of(multi, glance.descriptor.shard, &key))
-                })
-            });
-            if let Some(version) = leader_versions.max().filter(|version| *version < survived) {
-                return Err(Violation::new(
-                    "lost by recovery",
-                    format!("{key:?} has version {version}, but a survivor had {survived}"),
-                ));
-            }
+            self.check_lost_writes(key, survived)?;
         }
 
         // Finally, every key must accept a new write.
@@ -216,6 +218,27 @@ impl Cluster {
             }
             Some(format!("{key:?} accepts no write"))
         })
+    }
+
+    /// Checks that a row has kept the version that had `survived`, and all its acknowledged writes unless the plan
+    /// listed it.
+    fn check_lost_writes(&self, key: Key, survived: u64) -> Result<(), Violation> {
+        let leader_versions = self.world.multi_rafts().flat_map(|(_, multi)| {
+            multi
+                .glances()
+                .filter_map(|glance| glance.leads_in.and(version_of(multi, glance.descriptor.shard, &key)))
+        });
+        let Some(version) = leader_versions.max() else { return Ok(()) };
+        if version < survived {
+            let detail = format!("{key:?} has version {version}, but a survivor had {survived}");
+            return Err(Violation::new("lost by recovery", detail));
+        }
+        let acknowledged = self.disaster.highest_version(&key);
+        if version < acknowledged && !self.disaster.is_listed(&key) {
+            let detail = format!("{key:?} went back from version {acknowledged} to {version}");
+            return Err(Violation::new("only listed ranges lose writes", detail));
+        }
+        Ok(())
     }
 
     /// Runs load and faults for a while, and then loses all nodes but the chosen survivors. Often one survivor is
@@ -275,6 +298,7 @@ impl Cluster {
         lost = live_nodes(self);
         lost.retain(|node| !self.disaster.survivors.contains(node));
         self.world.disaster_phase.awaits_recovery = true;
+        self.maybe_empty_a_node(&mut lost);
         for &node in &lost {
             self.world.retire_node(node, "it is lost with others".into());
             self.world.end_node(&mut self.checkers, node, Crash::Power);
@@ -293,6 +317,7 @@ impl Cluster {
         let end = self.now() + TIMEOUT_NS;
         let mut recoverer = Recoverer::new(options.clone(), operator_wall_clock(&self.world));
         let mut plan_to_execute = None;
+        self.disaster.listed = None;
         let recovery_failed = |error: RecoveryError| Violation::new("recovery", error.to_string());
         // No replica may reach this term before a plan is executed.
         let terms =
@@ -311,6 +336,17 @@ impl Cluster {
                 continue;
             };
             self.check_surveys(&surveys, lost, forced_term)?;
+            if self.disaster.listed.is_none() {
+                if let Err(error) = Recoverer::check_connections(&surveys) {
+                    if self.now() > end {
+                        return Err(recovery_failed(error));
+                    }
+                    continue;
+                }
+                let plan = recoverer.assess(&surveys).map_err(recovery_failed)?;
+                let ranges = plan.shards.into_iter().flat_map(|shard| shard.ranges);
+                self.disaster.listed = Some(ranges.chain(plan.missing).collect());
+            }
             match recoverer.next(&surveys).map_err(recovery_failed)? {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));

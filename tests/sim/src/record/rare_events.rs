@@ -47,6 +47,8 @@ pub struct RareEvents {
     pub recovery_orders: u64,
     /// Shards that had lost their majority, and whose longest surviving log wasn't the newest.
     pub forked_logs: u64,
+    /// Nodes that took part in a recovery with an empty directory.
+    pub emptied_survivors: u64,
     /// Transactions and batches that committed during or after a recovery.
     pub commits_after_loss: u64,
     /// Splits that were cancelled in time.
@@ -141,6 +143,7 @@ impl std::ops::AddAssign for RareEvents {
         self.merges += other.merges;
         self.recovery_orders += other.recovery_orders;
         self.forked_logs += other.forked_logs;
+        self.emptied_survivors += other.emptied_survivors;
         self.commits_after_loss += other.commits_after_loss;
         self.commits += other.commits;
         self.snapshots += other.snapshots;

@@ -247,7 +247,10 @@ impl Cluster {
         let applied = self.world.nodes[node].disk.machine_files.take_applied();
         self.with_harness(|cluster, harness| {
             for (version, state) in cluster.disaster.take_released(&cluster.world, node) {
-                harness.on_released(cluster.now(), version, &state);
+                // The history is complete only while watches run.
+                let may_change =
+                    |key: &[u8]| !runs_watches(&cluster.world) || cluster.disaster.is_listed(key);
+                harness.on_released(cluster.now(), version, &state, may_change);
             }
             // Lost nodes that return have a divergent history, which no client sees.
             let is_lost = cluster.world.disaster_phase.returned.contains(&node);

@@ -234,7 +234,7 @@ fn renewed_snapshot_does_not_compete_with_an_abandoned_one() {
 }
 
 /// Only the lost nodes have absorbed a frozen shard and written to its keys. The frozen shard has kept its majority,
-/// so the recovery gives it no order.
+/// so the recovery gives it no order, but the plan must list it.
 #[test]
 fn recovery_rolls_back_a_merge_that_only_the_lost_nodes_had_finished() {
     passes_combined_as_shipped(1_799_128_893_625);

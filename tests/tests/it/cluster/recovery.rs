@@ -3,8 +3,8 @@
 
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    Processes, await_cluster, await_settled, client_at, eventually, holds, run_line, side_by_side,
-    stdout_of_line, temp_dir,
+    Processes, await_cluster, await_settled, await_that, client_at, copy_dir, eventually, holds, run_line,
+    side_by_side, stdout_of_line, temp_dir,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -312,4 +312,63 @@ fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     nodes[2].start();
     assert_eq!([4, 16].map(|key| client.get_blocking([key]).unwrap().unwrap()), ["after", "before"]);
     assert!(client.exactly_once().put_blocking([16], "later").unwrap() > version);
+}
+
+/// Bootstraps three founders, and splits a shard. Unlike an initial shard, a child's voters are created on demand.
+fn founders_with_a_split(dir: &Path) -> Processes {
+    let nodes = Processes::start(dir, 3, "shards = 2\ncores = 1");
+    let client = nodes.client();
+    await_settled(&client, 3);
+    client.split_blocking("m").unwrap();
+    for key in rows() {
+        client.put_blocking(key, "before").unwrap();
+    }
+    await_applied(&nodes);
+    nodes
+}
+
+#[test]
+fn emptied_node_is_no_voter_and_can_be_admitted_after_the_recovery() {
+    let dir = temp_dir();
+    let mut nodes = founders_with_a_split(dir.path());
+    nodes.kill(&[2, 3]);
+    nodes[3].wipe();
+    nodes[3].start();
+    let plan = run_on_first(&nodes, "recover --lost 2").1;
+    assert_eq!(plan.lines().filter(|line| line.starts_with("shard ")).count(), 3, "{plan}");
+    assert!(plan.contains("`floe evict 3`, then `floe admit 3`"), "{plan}");
+
+    // The emptied node is a valid endpoint too, and starts again with the plan that it has stored.
+    stdout_of_line(&nodes[3].address, "recover --lost 2 --accept-loss");
+    nodes[3].start();
+    let client = client_at(&nodes[1].address);
+    assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
+    for line in ["evict 3", "admit 3"] {
+        stdout_of_line(&nodes[1].address, line);
+    }
+    await_cluster(&client, |status| status.node(3).is_some_and(|node| node.replicas == 3));
+}
+
+#[test]
+fn recovery_changes_nothing_if_a_majority_depends_on_a_rejected_node() {
+    let dir = temp_dir();
+    let mut nodes = founders_with_a_split(dir.path());
+    let old = dir.path().join("old");
+    nodes.kill(&[3]);
+    copy_dir(&nodes[3].data, &old);
+    nodes[3].start();
+    nodes.kill(&[2]);
+    // This write needs node 3, so node 1 has seen its second start.
+    eventually(|| client_at(&nodes[1].address).put_blocking("a", "later"));
+    nodes[3].wipe();
+    copy_dir(&old, &nodes[3].data);
+    nodes[3].start();
+    await_that("node 3 is rejected", || nodes[1].log().contains("older copy"));
+
+    let (status, text) = run_on_first(&nodes, "recover --lost 2 --accept-loss");
+    assert!(status == Some(2) && text.contains("are not connected"), "{text}");
+    assert!(!nodes[1].data.join("recovery.floe").exists());
+    nodes.kill(&[3]);
+    stdout_of_line(&nodes[1].address, "recover --lost 2,3 --accept-loss");
+    assert_eq!(client_at(&nodes[1].address).get_blocking("a").unwrap().unwrap(), "later");
 }

@@ -15,8 +15,12 @@ use super::report::{RecoveryReport, SurvivingShard};
 pub struct RecoveryPlan {
     /// The surviving nodes.
     pub survivors: Vec<u64>,
-    /// The shards that have lost their majority. Shard 0 is the meta shard. Writes that only the lost nodes had are
-    /// gone.
+    /// The survivors that shards list as voters, but that have lost their directories. They count towards no majority,
+    /// and have to be evicted and admitted again after the recovery.
+    pub emptied: Vec<u64>,
+    /// The shards that have lost their majority, and those that [may have been merged](LostShard::may_be_merged) into
+    /// one. Shard 0 is the meta shard. Writes that only the lost nodes had are gone. No key outside these shards and
+    /// the `missing` ranges loses a write.
     ///
     /// A shard is listed an additional time if one of its replicas still has the rows of a lost shard that was
     /// split off from it.
@@ -36,7 +40,7 @@ pub struct RecoveryPlan {
     pub is_begun: bool,
 }
 
-/// A shard that has lost its majority.
+/// A shard that may lose writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostShard {
@@ -44,15 +48,20 @@ pub struct LostShard {
     pub shard: u64,
     /// The parts of its key range that no newer shard owns.
     pub ranges: Vec<KeyRange>,
-    /// The survivor with the newest Raft log, which becomes the only voter.
+    /// The survivor with the newest Raft log, which becomes the only voter if the shard has lost its majority.
     pub node: u64,
     /// The number of entries in that log that are not known to be committed. The recovery applies them too.
     pub uncommitted: u64,
+    /// Whether the shard has kept its majority, but the lost nodes may have merged it into its left neighbor. Its keys
+    /// then lose the writes since that merge.
+    pub may_be_merged: bool,
 }
 
 impl RecoveryPlan {
     pub(super) fn of(report: &RecoveryReport, surveys: &[Survey], is_begun: bool) -> Self {
-        let is_lost = |shard: &SurvivingShard| !shard.has_majority || report.needs_release(shard);
+        let absorbed = report.possibly_absorbed();
+        let is_lost =
+            |shard: &SurvivingShard| report.is_lost(shard) || absorbed.contains(&shard.descriptor.shard.0);
         let lost = report.shards.iter().filter(|(_, shard)| is_lost(shard));
         // A part is in doubt if its own shard is lost, or if the primary that decides its outcome is. Its key is
         // looked up too, because a staged primary also reports the parts of other shards.
@@ -66,20 +75,25 @@ impl RecoveryPlan {
             .stale_copies
             .iter()
             .flat_map(|copy| copy.report.parts.iter().filter(|(key, _)| copy.range.contains(key)));
+        let voter_nodes = voter_nodes(surveys);
+        let emptied = surveys.iter().filter(|survey| survey.is_blank() && voter_nodes.contains(&survey.node));
         Self {
             survivors: Vec::from_iter(BTreeSet::from_iter(surveys.iter().map(|survey| survey.node))),
+            emptied: Vec::from_iter(BTreeSet::from_iter(emptied.map(|survey| survey.node))),
             shards: lost
                 .map(|(&shard, surviving)| LostShard {
                     shard,
                     ranges: surviving.pieces.clone(),
                     node: surviving.node,
                     uncommitted: surviving.best.uncommitted,
+                    may_be_merged: absorbed.contains(&shard),
                 })
                 .chain(report.stale_copies.iter().map(|copy| LostShard {
                     shard: copy.shard,
                     ranges: vec![copy.range.clone()],
                     node: copy.node,
                     uncommitted: copy.report.uncommitted,
+                    may_be_merged: false,
                 }))
                 .collect(),
             founds_meta: !report.shards.contains_key(&0),
@@ -94,4 +108,10 @@ impl RecoveryPlan {
     pub fn is_empty(&self) -> bool {
         self.shards.is_empty() && self.missing.is_empty() && !self.founds_meta
     }
+}
+
+/// The nodes on which some surviving replica expects a voter.
+pub(super) fn voter_nodes(surveys: &[Survey]) -> BTreeSet<u64> {
+    let replicas = surveys.iter().flat_map(|survey| &survey.replicas);
+    replicas.flat_map(|replica| replica.voters.iter().flatten()).map(|(_, node)| *node).collect()
 }

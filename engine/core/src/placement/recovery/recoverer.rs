@@ -9,7 +9,7 @@ use floe_raft::{Nanos, ReplicaId};
 use floe_shard::ownership::{ForcedQuorum, RecoveryOrder, Release, ReleasedPiece, RescueRows, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
-use super::assessment::RecoveryPlan;
+use super::assessment::{RecoveryPlan, voter_nodes};
 use super::floors::{Floors, VERSIONS_AHEAD};
 use super::report::{RecoveryReport, SurvivingShard};
 use super::stale_copy::StaleCopy;
@@ -97,6 +97,24 @@ impl Recoverer {
         missing
     }
 
+    /// Checks that a recovery may begin. A survivor that its peers reject or cannot reach would be counted as a voter,
+    /// although it never votes.
+    ///
+    /// # Errors
+    /// Two survivors with data are not connected. That is also the case for a moment after one has started.
+    pub fn check_connections(surveys: &[Survey]) -> Result<(), RecoveryError> {
+        let with_data = surveys.iter().filter(|survey| !survey.is_blank());
+        let peers_by_node = BTreeMap::from_iter(
+            with_data.map(|survey| (survey.node, BTreeSet::from_iter(&survey.connected))),
+        );
+        for (node, peers) in &peers_by_node {
+            if let Some(other) = peers_by_node.keys().find(|other| *other != node && !peers.contains(other)) {
+                return Err(RecoveryError::NotConnected(*node, *other));
+            }
+        }
+        Ok(())
+    }
+
     /// Summarizes what remains to be recovered.
     ///
     /// # Errors
@@ -105,11 +123,7 @@ impl Recoverer {
         let report = RecoveryReport::new(surveys)?;
         let registry = newest_registry(surveys)?;
         let lost = self.lost_nodes(surveys);
-        let voters = surveys
-            .iter()
-            .flat_map(|survey| &survey.replicas)
-            .flat_map(|replica| replica.voters.iter().flatten());
-        let hosts = BTreeSet::from_iter(voters.map(|(_, node)| *node));
+        let hosts = voter_nodes(surveys);
         let is_barred = |node: &u64| surveys.iter().any(|survey| survey.plan.lost.contains(node));
         let is_unknown = |node: &&u64| **node > 0 && registry.node(**node).is_none() && !is_barred(node);
         // A node that is both a voter and declared lost exists and needs no address, so it may be unregistered.
@@ -202,7 +216,10 @@ impl Recoverer {
             stored.number
         );
         let report = RecoveryReport::new(surveys)?;
-        let emptiest = surveys.iter().min_by_key(|survey| (survey.replicas.len(), survey.node));
+        // A blank node gets new shards only as a last resort, and then preferably one that is a member.
+        let emptiest = surveys.iter().min_by_key(|survey| {
+            (survey.is_blank(), survey.registry.is_none(), survey.replicas.len(), survey.node)
+        });
         let emptiest_node = emptiest.map_or(0, |survey| survey.node);
         // Another process may have recorded a higher floor meanwhile.
         let forced_floor = self.forced_floor.filter(|floor| stored.number < floor + VERSIONS_AHEAD / 2);
@@ -211,10 +228,11 @@ impl Recoverer {
             return Ok(Some(reason));
         }
 
-        // The recovery is complete only when every survivor's copy of the registry reflects the plan.
+        // The recovery is complete only when every survivor's copy of the registry reflects the plan. A node that has
+        // lost its directory gets no copy until it is admitted again.
         let is_outdated =
             |survey: &&Survey| survey.registry.as_ref().is_none_or(|copy| stored.amended(copy).is_some());
-        let outdated = surveys.iter().find(is_outdated);
+        let outdated = surveys.iter().filter(|survey| !survey.is_blank()).find(is_outdated);
         Ok(outdated.map(|survey| format!("node {} hasn't heard from the meta shard", survey.node)))
     }
 }

@@ -6,7 +6,7 @@
 //! this way is superseded and is left out.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use floe_raft::{Index, if_planted};
@@ -65,7 +65,9 @@ impl<'a> RecoveryReport<'a> {
         let mut replicas_by_shard = BTreeMap::<u64, Vec<SurvivingReplica>>::new();
         let mut tombstones = BTreeMap::new();
         let mut highest = Floors::default();
-        for Survey { node, replicas, tombstones: own, .. } in surveys {
+        for Survey { node, replicas, tombstones: own, .. } in
+            surveys.iter().filter(|survey| !survey.is_blank())
+        {
             tombstones.insert(*node, BTreeMap::from_iter(own.iter().copied()));
             highest.shard = own.iter().map(|(shard, _)| *shard).fold(highest.shard, u64::max);
             for report in replicas {
@@ -231,6 +233,35 @@ impl<'a> RecoveryReport<'a> {
         }
     }
 
+    /// Whether the recovery has to give a shard orders before it serves again.
+    pub fn is_lost(&self, shard: &SurvivingShard) -> bool {
+        !shard.has_majority || self.needs_release(shard)
+    }
+
+    /// The shards that need no orders, but that a lost shard may have absorbed. Writes to their keys since that merge
+    /// went to the lost shard's log, and the recovered shard absorbs the same frozen rows again.
+    ///
+    /// For example, if shard 1 is lost and is followed by the frozen shards 2 and 3, it may have absorbed both.
+    pub fn possibly_absorbed(&self) -> BTreeSet<u64> {
+        let mut absorbed = BTreeSet::new();
+        // The end of the last piece that is known to have all its writes.
+        let mut intact_until = &Bytes::new();
+        for (start, (end, id)) in &self.owners {
+            let shard = &self.shards[id];
+            if self.is_lost(shard) {
+                continue;
+            }
+            // Until a shard has settled, its log may have a `Freeze` that it has not applied yet.
+            let may_be_frozen = shard.best.ownership.service == Service::Frozen || !shard.best.is_settled;
+            if may_be_frozen && start != intact_until {
+                absorbed.insert(*id);
+            } else {
+                intact_until = end;
+            }
+        }
+        absorbed
+    }
+
     /// The index of the last entry in a log that can have been committed. An `Absorb` cannot have been if a
     /// surviving child proves that the shard split instead.
     pub fn trusted_through(&self, report: &ReplicaReport, descriptor: &Descriptor) -> Index {
@@ -264,7 +295,8 @@ impl<'a> SurvivingShard<'a> {
                 return voter.replica == id && (voter.last <= candidate.last || follows_candidate);
             }
             // A voter that has missed the split that created its shard still counts, because it is created on
-            // demand. That needs a surviving node that has not destroyed this voter.
+            // demand. That needs a surviving node that has not destroyed this voter. Such a node has had a replica of
+            // the parent, so a blank one is not in `tombstones`: it has lost the voter with its directory.
             let Some(destroyed) = tombstones.get(&node) else { return false };
             let may_be_created = destroyed.get(&descriptor.shard.0).is_none_or(|&lowest| lowest <= id);
             descriptor.epoch.range > 1 && may_be_created

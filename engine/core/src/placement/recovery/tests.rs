@@ -315,3 +315,89 @@ fn release_reuses_version_floor_of_forced_quorum() {
     let [(.., RecoveryOrder::Release(release))] = &released.orders[..] else { panic!("{released:?}") };
     assert_eq!(release.version, WALL_NS / 1000);
 }
+
+/// Returns the shards that the plan lists.
+fn listed(surveys: &[Survey]) -> Vec<u64> {
+    let plan = RecoveryPlan::of(&report::RecoveryReport::new(surveys).unwrap(), surveys, false);
+    plan.shards.iter().map(|lost| lost.shard).collect()
+}
+
+#[test]
+fn plan_lists_frozen_shards_that_a_lost_or_missing_neighbor_may_have_absorbed() {
+    let frozen =
+        [sole_leader(2, ["g", "m"], 3, Service::Frozen), sole_leader(3, ["m", "t"], 3, Service::Frozen)];
+    let healthy = sole_leader(4, ["t", "x"], 2, Service::Serving);
+    let unaffected = sole_leader(5, ["x", ""], 3, Service::Frozen);
+    let others = [&frozen[..], &[healthy, unaffected]].concat();
+    let with_left = |left: ReplicaReport| listed(&[survey([&others[..], &[left]].concat())]);
+    let left = sole_leader(1, ["", "g"], 2, Service::Serving);
+    assert_eq!(with_left(left.clone()), Vec::<u64>::new());
+    assert_eq!(with_left(without_majority(left)), [1, 2, 3]);
+    assert_eq!(listed(&[survey(others.clone())]), [2, 3]);
+}
+
+#[test]
+fn plan_lists_neighbor_whose_log_may_still_freeze_it() {
+    let left = without_majority(sole_leader(1, ["", "g"], 2, Service::Serving));
+    let right = sole_leader(2, ["g", ""], 2, Service::Serving);
+    assert_eq!(listed(&[survey(vec![left.clone(), right.clone()])]), [1]);
+    let leaderless = ReplicaReport { leads: false, is_settled: false, uncommitted: 1, ..right };
+    assert_eq!(listed(&[survey(vec![left, leaderless])]), [1, 2]);
+}
+
+#[test]
+fn plan_lists_parts_whose_primary_is_in_a_frozen_neighbor_as_in_doubt() {
+    let parts = vec![("x".into(), "h".into())];
+    let surveys = [survey(vec![
+        without_majority(sole_leader(1, ["", "g"], 2, Service::Serving)),
+        sole_leader(2, ["g", "m"], 3, Service::Frozen),
+        ReplicaReport { parts: parts.clone(), ..sole_leader(3, ["m", ""], 2, Service::Serving) },
+    ])];
+    let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
+    assert_eq!(plan.parts_in_doubt, parts);
+}
+
+/// A child of a split, with voters on nodes 1, 2 and 4.
+fn child_with_voter_on_node_4() -> ReplicaReport {
+    let child = without_majority(sole_leader(2, ["", ""], 2, Service::Serving));
+    ReplicaReport { voters: [vec![(1, 1), (2, 2), (4, 4)], Vec::new()], ..child }
+}
+
+#[test]
+fn missing_voter_counts_only_if_its_node_can_create_it() {
+    let with_tombstones = |tombstones| {
+        listed(&[
+            survey(vec![child_with_voter_on_node_4()]),
+            Survey { node: 4, tombstones, ..Survey::default() },
+        ])
+    };
+    assert_eq!(with_tombstones(vec![(1, 5)]), Vec::<u64>::new(), "the node has had the parent");
+    assert_eq!(with_tombstones(vec![(1, 5), (2, u64::MAX)]), [2]);
+    assert_eq!(with_tombstones(Vec::new()), [2], "the node has lost its directory");
+}
+
+#[test]
+fn emptied_node_gets_no_new_shard_and_is_not_waited_for() {
+    let mut surveys =
+        [survey(Vec::new()), Survey { node: 4, plan: survey(Vec::new()).plan, ..Survey::default() }];
+    let options = RecoveryOptions { found_empty: vec![Vec::new()], ..RecoveryOptions::lost([2, 3]) };
+    let second_step = |surveys: &[Survey]| {
+        let mut recoverer = Recoverer::new(options.clone(), 0);
+        recoverer.next(surveys).unwrap();
+        recoverer.next(surveys).unwrap()
+    };
+    let RecoveryStep::Store(plan) = second_step(&surveys) else { panic!("expected a plan with orders") };
+    assert_matches!(plan.orders[..], [(1, _, RecoveryOrder::CreateEmpty(_))]);
+    surveys[0].replicas.push(sole_leader(1, ["", ""], 1, Service::Serving));
+    assert_matches!(second_step(&surveys), RecoveryStep::Done);
+}
+
+#[test]
+fn recovery_begins_only_if_survivors_with_data_are_connected() {
+    let blank = Survey { node: 5, ..Survey::default() };
+    let mut surveys = [survey(Vec::new()), Survey { node: 4, ..survey(Vec::new()) }, blank];
+    assert_eq!(Recoverer::check_connections(&surveys), Err(RecoveryError::NotConnected(1, 4)));
+    surveys[0].connected.push(4);
+    surveys[1].connected.push(1);
+    assert_eq!(Recoverer::check_connections(&surveys), Ok(()));
+}

@@ -86,11 +86,11 @@ pub(crate) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
         }
     }
 
-    let (replicas, tombstones) = cx.multi.survey();
+    let (replicas, mut tombstones) = cx.multi.survey();
     let connected = cx.connections.nodes().map(|node| node.0).collect();
-    cluster_state.locked().recovery.add(
-        survey_id,
-        core,
-        Survey { connected, replicas, tombstones, ..Survey::default() },
-    );
+    let mut locked = cluster_state.locked();
+    // The recovery would otherwise expect these voters to be created on demand.
+    let refused = locked.missed.iter().filter(|(shard, missed)| missed.is_refused && cx.config.owns(**shard));
+    tombstones.extend(refused.map(|(shard, _)| (shard.0, u64::MAX)));
+    locked.recovery.add(survey_id, core, Survey { connected, replicas, tombstones, ..Survey::default() });
 }

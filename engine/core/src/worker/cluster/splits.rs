@@ -60,7 +60,8 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, bootstrap: &Bootstrap, cx
         return;
     }
     let mut locked = cluster_state.locked();
-    let first_seen = Missed { start: descriptor.range.start.clone(), since: cx.now, listed: None };
+    let first_seen =
+        Missed { start: descriptor.range.start.clone(), since: cx.now, listed: None, is_refused: false };
     let Missed { since, listed, .. } = *locked.missed.entry(descriptor.shard).or_insert(first_seen);
 
     // If this node has lost a directory, the voter may have existed there, and recreating it would forget its
@@ -70,6 +71,7 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, bootstrap: &Bootstrap, cx
     let is_directory_accepted = is_ordered && locked.status.is_some();
     let mut is_safe = !bootstrap.has_lost_a_directory() || is_directory_accepted || is_listed;
     if_planted!(Bug::LostVoterCreated if !is_safe => is_safe = true);
+    locked.missed.entry(descriptor.shard).and_modify(|missed| missed.is_refused = !is_safe);
     if !is_safe {
         // Report the shard, because the reply contains the placement driver's descriptor if that is newer.
         let report = ShardReport { descriptor: descriptor.encode().to_vec(), ..ShardReport::default() };

@@ -115,6 +115,12 @@ impl RecoverArgs {
             "survivors: {}",
             Vec::from_iter(plan.survivors.iter().map(u64::to_string)).join(", ")
         )];
+        lines.extend(plan.emptied.iter().map(|node| {
+            format!(
+                "node {node} has lost its directory, so it does not count as a voter; after the recovery, run \
+                 `floe evict {node}`, then `floe admit {node}`"
+            )
+        }));
         if plan.founds_meta {
             lines.push(
                 "the meta shard will be recreated from a copy of the registry; automatic merges are turned off"
@@ -128,10 +134,14 @@ impl RecoverArgs {
             } else {
                 format!("shard {} ({ranges})", lost.shard)
             };
-            lines.push(format!(
-                "{name} continues from node {}, with {} uncommitted entries",
-                lost.node, lost.uncommitted
-            ));
+            lines.push(if lost.may_be_merged {
+                format!("{name} may have been merged into a lost neighbor, and then loses all later writes")
+            } else {
+                format!(
+                    "{name} continues from node {}, with {} uncommitted entries",
+                    lost.node, lost.uncommitted
+                )
+            });
         }
         for range in &plan.missing {
             if options.found_empty.iter().any(|key| *key == range.start) {

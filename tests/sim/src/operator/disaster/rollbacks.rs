@@ -9,6 +9,8 @@
 //! A frozen shard that has kept its majority gets no order at all, but its keys may be rolled back too. The lost nodes
 //! may have absorbed it and written to its keys, and the released shard then absorbs the same frozen rows again. Those
 //! rows become the next state at the version of that `Release`.
+//!
+//! In all these cases, a row may change only if the plan has listed its range.
 
 use crate::operator::disaster::Disaster;
 use crate::world::World;

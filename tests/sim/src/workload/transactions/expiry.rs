@@ -33,14 +33,20 @@ pub(crate) fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
 }
 
 impl TransactionHarness {
-    /// Records that a recovered shard serves again, with this state and from this version on.
-    pub(super) fn on_released(&self, now: Nanos, version: u64, state: &StateView) {
-        self.checkers().history.on_rolled_back(
-            now,
-            version,
-            &state.range,
-            &rows_of(&*state.view, &state.range),
-        );
+    /// Records that a recovered shard serves again, with this state and from this version on. Checks that only rows
+    /// that `may_change` are rolled back.
+    pub(super) fn on_released(
+        &self,
+        now: Nanos,
+        version: u64,
+        state: &StateView,
+        may_change: impl Fn(&[u8]) -> bool,
+    ) {
+        let rows = rows_of(&*state.view, &state.range);
+        let changed = self.checkers().history.on_rolled_back(now, version, &state.range, &rows);
+        if let Some(key) = changed.iter().find(|key| !may_change(key)) {
+            self.checkers().fail("only listed ranges lose writes", format!("{key:?} was rolled back"));
+        }
     }
 
     /// Records the rows of a range when a state machine first reaches this version, and checks that none expired
