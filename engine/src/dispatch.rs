@@ -19,7 +19,7 @@ use floe_core::seam::Misrouted;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::{KeyRange, Refusal};
+use floe_shard::{Consistency, KeyRange, Refusal, Versioned, ViewId};
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -214,9 +214,12 @@ impl<S: RequestSink> Port for SinkPort<S> {
 
     fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
         let cells = self.0.cells()?;
-        cells
-            .get_dated(key, clock::now)
-            .inspect(|_| cells.served.count(floe_shard::request::Consistency::Linearizable))
+        cells.get_dated(key, clock::now).inspect(|_| cells.served.count(Consistency::Linearizable))
+    }
+
+    fn get_from_snapshot(&self, view: ViewId, key: &[u8]) -> Option<Option<Versioned>> {
+        let cells = self.0.cells()?;
+        cells.views.get_from_snapshot(view, key).inspect(|_| cells.served.count(Consistency::Linearizable))
     }
 
     fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {

@@ -586,6 +586,7 @@ impl Engine {
         for readers in &self.shared.readers {
             readers.close();
         }
+        self.shared.task_threads.finish();
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
         if let Some(background) = background {

@@ -3,6 +3,9 @@
 //! It routes each request to one of three places. A read that a published view can answer goes to the reader
 //! threads, without involving the core. A request that needs coordination across shards goes to the transaction
 //! service. Everything else goes to the mailbox of the core that owns the shard.
+//!
+//! A coordinator normally runs on the cores that deliver its responses. A large request would keep them from their
+//! replicas for too long, so its coordinator runs on the node's task threads.
 
 pub(crate) mod readers;
 #[cfg(test)]
@@ -16,17 +19,31 @@ use floe_core::op::{Op, OpClass, Reply};
 use floe_core::placement::{ClusterFeature, ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
-use floe_core::routing::task::spawn;
+use floe_core::routing::task::{spawn, spawn_on, spawn_resuming_on};
 use floe_core::transaction::Service;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
+use floe_os::pool::Pool;
 use floe_raft::Nanos;
+use floe_shard::transaction::{Change, Span};
 use floe_shard::{MemberChange, NodeId, Refusal, Seat, ShardId};
 use std::sync::{Arc, OnceLock};
 
 /// How long a request may wait on this node for a leader to become known. This is longer than an election takes.
 /// After it, the client can try another node, in case this one is partitioned from the others.
 pub(crate) const PARK_NS: Nanos = 1_000_000_000;
+
+/// A commit or a snapshot is large if it exceeds this size, or if its ranges cover more shards than this.
+const SMALL_BYTES_MAX: usize = 256 << 10;
+const SMALL_SHARDS_MAX: usize = 1024;
+
+/// The thread that submits a request.
+#[derive(Clone, Copy)]
+enum Submitter {
+    Application,
+    /// It reads the frames of remote clients, and is usually a core.
+    Gateway,
+}
 
 /// The parts of a node that other threads can access.
 pub(crate) struct NodeHandle {
@@ -40,6 +57,8 @@ pub(crate) struct NodeHandle {
     pub cluster_state: Arc<ClusterState>,
     /// Set once the node has booted.
     pub transactions: OnceLock<Arc<Service>>,
+    /// Runs the tasks that do too much work for a core.
+    pub task_threads: Arc<Pool>,
 }
 
 impl dispatch::RequestSink for NodeHandle {
@@ -55,7 +74,8 @@ impl dispatch::RequestSink for NodeHandle {
         if request.class() == OpClass::Meta && self.mailbox_of(ShardId::META).is_closed() {
             return Err(Refusal::Stopped);
         }
-        self.post(request, deadline, deadline, slot).map_err(for_embedded)
+        self.post_from(Submitter::Application, Post { request, deadline, park_until: deadline, slot })
+            .map_err(for_embedded)
     }
 }
 
@@ -119,6 +139,11 @@ impl NodeHandle {
         park_until: Nanos,
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
+        self.post_from(Submitter::Gateway, Post { request, deadline, park_until, slot })
+    }
+
+    fn post_from(&self, submitter: Submitter, post: Post) -> Result<(), Refusal> {
+        let Post { request, deadline, park_until, slot } = post;
         self.check_nodes(&request)?;
         let core = usize::from(request.shard().core(self.cores));
         let mailbox = &self.mailboxes[core];
@@ -133,7 +158,14 @@ impl NodeHandle {
                 return mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot });
             }
             let service = Arc::clone(service);
-            spawn(async move { slot.answer(service.serve(request, deadline).await.into()) });
+            let is_large = self.is_large(&request);
+            let task = async move { slot.answer(service.serve(request, deadline).await.into()) };
+            match submitter {
+                _ if !is_large => spawn(task),
+                // Starting here keeps the request behind the caller's earlier writes and ahead of its later ones.
+                Submitter::Application => spawn_resuming_on(&self.task_threads, task),
+                Submitter::Gateway => spawn_on(&self.task_threads, task),
+            }
             return Ok(());
         }
 
@@ -149,6 +181,23 @@ impl NodeHandle {
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers[core].take(post, state, mailbox),
             None => mailbox.post(post),
+        }
+    }
+
+    fn is_large(&self, request: &Op) -> bool {
+        let mut shard_count = 0;
+        let mut has_too_many_shards = |span: &Span| {
+            let range = span.to_range();
+            shard_count += self.cells.routing_table.map().covering(&range).take(SMALL_SHARDS_MAX + 1).count();
+            shard_count > SMALL_SHARDS_MAX
+        };
+        match request {
+            _ if request.size() > SMALL_BYTES_MAX => true,
+            Op::Snapshot { spans, .. } => spans.iter().any(has_too_many_shards),
+            Op::Transact(transact, _) => transact.batch.changes.iter().any(|change| {
+                matches!(change, Change::DeleteRange(..)) && has_too_many_shards(&change.span().cloned())
+            }),
+            _ => false,
         }
     }
 

@@ -63,6 +63,14 @@ impl Query {
         matches!(self, Self::Scan { bytes_max, .. } if bytes_max & 0xFF == KEYS_ONLY)
     }
 
+    /// Returns the view and the key if this scans a single key in a held view, which is how a snapshot's get is sent.
+    #[doc(hidden)]
+    pub fn as_get_in_view(&self) -> Option<(ViewId, &Bytes)> {
+        let Self::Scan { start, end, view: Some(view), .. } = self else { return None };
+        let is_one_key = !start.is_empty() && end.strip_suffix(&[0]) == Some(&start[..]);
+        (is_one_key && !self.is_keys_only()).then_some((*view, start))
+    }
+
     /// Whether the scan's row limit allows more rows after this page.
     pub(crate) fn allows_more_after(&self, rows: &[Row]) -> bool {
         let rows = rows.len() - usize::from(rows.last().is_some_and(Row::is_place));

@@ -150,6 +150,13 @@ impl StateView {
     /// # Errors
     /// As for [`crate::View::read`].
     pub fn read(&self, query: &Query) -> Result<Answer, String> {
+        // Unlike a scan, a get can use the SSTables' filters, and never has to sort a memtable.
+        if let Some((_, key)) = query.as_get_in_view()
+            && self.range.contains(key)
+        {
+            let rows = Vec::from_iter(self.view.get(key)?.map(|value| Row { key: key.clone(), value }));
+            return Ok(Answer::Rows { rows, rest: Rest::Nothing });
+        }
         Ok(self.view.read(query, &self.range)?.into_answer(query, || Some(self.clone())))
     }
 }

@@ -195,6 +195,13 @@ impl Op {
         is_eligible.then_some((*route, reads))
     }
 
+    /// Returns the view and the key if the op may be a snapshot's get.
+    #[inline]
+    pub fn as_snapshot_get(&self) -> Option<(ViewId, &Bytes)> {
+        let Self::Read { query, is_keys_only: false, .. } = self else { return None };
+        query.as_get_in_view()
+    }
+
     /// Whether the op releases a lock, a pause or the keys of a frozen shard. Such ops are exempt from
     /// backpressure.
     #[inline]

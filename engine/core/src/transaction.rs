@@ -5,8 +5,7 @@
 //! sends one batch whose conditions are its reads. The node that receives the batch coordinates its commit.
 //!
 //! All of this is async code over a `Port`, which provides the clock, random numbers and access to the shards, so
-//! the simulator runs it unchanged. It needs no executor, because the thread that delivers a response also resumes
-//! the task that waits for it (`task.rs`).
+//! the simulator runs it unchanged. It needs no executor of its own: `routing/task.rs` says which thread runs what.
 //!
 //! The module `client` runs in the application's process, and `coordinator` in the node that receives a commit or a
 //! snapshot request. Neither depends on the other. `common` has the few helpers that both use.

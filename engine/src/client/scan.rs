@@ -12,8 +12,9 @@ use bytes::Bytes;
 use floe_core::bounds::successor;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Reply};
+use floe_core::routing::port::{Backoff, NO_ROOM};
 use floe_core::routing::slot::Slot;
-use floe_core::routing::task::yield_now;
+use floe_core::routing::task::{block_on, yield_now};
 use floe_core::transaction::Views;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
@@ -171,10 +172,30 @@ impl Pages {
         (!has_no_rows || clock::now() >= until).then_some(page)
     }
 
-    /// Fetches the next page: on the calling thread if possible, and otherwise from a reader thread, a core or a
-    /// remote node.
+    /// Fetches the next page. A snapshot's page is requested again while its node has no room for the response.
     async fn fetch_page(&mut self, wait_mode: WaitMode) -> Result<Reply, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
+        let mut backoff = Backoff::default();
+        loop {
+            let answer = self.fetch_page_once(wait_mode, deadline).await?;
+            if self.snapshot.is_none() || answer != NO_ROOM {
+                return Ok(answer);
+            }
+            let port = self.client.caller().port;
+            let pause = backoff.wait(&*port, deadline);
+            let paused = match wait_mode {
+                WaitMode::Async => pause.await.ok(),
+                WaitMode::Blocking => block_on(pause, deadline).and_then(Result::ok),
+            };
+            if paused.is_none() {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Reads the next page on the calling thread if possible, and otherwise asks a reader thread, a core or a remote
+    /// node.
+    async fn fetch_page_once(&mut self, wait_mode: WaitMode, deadline: Nanos) -> Result<Reply, ReadError> {
         if deadline <= clock::now() {
             return Err(ReadError::TimedOut);
         }
@@ -396,6 +417,7 @@ mod tests {
             node: NodeId(1),
             cluster_state: cluster_state(),
             transactions: Default::default(),
+            task_threads: floe_os::pool::Pool::new("floe-task", 1),
         };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }

@@ -59,8 +59,11 @@ impl Client {
     /// The first attempt reads optimistically and costs the same as in [`Client::transact`]. After a conflict, the call
     /// takes a [snapshot](Client::snapshot) of the shards that it has touched, and runs `body` on that. If `body` then
     /// reads other keys, it runs again on a wider snapshot. The third widening covers all keys that the client's role
-    /// may read. The call never queues for keys, so writers wait only for the brief pause of a snapshot. A client
-    /// spaces these snapshots out, so under constant conflicts its calls take longer.
+    /// may read. Writers wait only for the brief pause of a snapshot. A client spaces these snapshots out, so under
+    /// constant conflicts its calls take longer.
+    ///
+    /// If a snapshot cannot be taken within a second, for example because it includes a shard that is down, the call
+    /// queues for its keys as `transact` does. It therefore depends only on the keys that `body` reads.
     ///
     /// In an attempt that cannot continue, reads fail with [`TransactError::Conflict`], and whatever `body` returns is
     /// discarded. It should therefore have no side effects. No attempt starts after the client's timeout has passed.
@@ -79,7 +82,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The error that `body` returned from a consistent state, or [`TransactError::Read`] if no snapshot could be taken
+    /// The error that `body` returned from a consistent state, or [`TransactError::Read`] if no attempt has succeeded
     /// in time. The call never fails with a conflict of its own reads.
     pub async fn read<T, E, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where

@@ -12,7 +12,7 @@ use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{DialPool, HelloIdentity, PeerStores};
 use floe_core::merge;
 use floe_core::metrics::CoreMetrics;
-use floe_core::routing::task::spawn;
+use floe_core::routing::task::{spawn, spawn_on};
 use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
@@ -20,6 +20,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::node_budgets::NodeBudgets;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_directory::checkpoint_files::CheckpointFiles;
+use floe_os::pool::Pool;
 use floe_os::space::DiskSpace;
 use floe_os::vfs::DataPath;
 use floe_shard::{CoreAddr, Descriptor};
@@ -93,6 +94,7 @@ impl NodeParts {
             node: config.node,
             cluster_state: self.entry.cluster_state.clone(),
             transactions: OnceLock::new(),
+            task_threads: Pool::new("floe-task", usize::from(config.cores)),
         })
     }
 
@@ -108,9 +110,10 @@ impl NodeParts {
         let service = node.transactions.get_or_init(|| Arc::new(service)).clone();
 
         let files = self.checkpoints.clone();
+        let task_threads = node.task_threads.clone();
         let runner: TaskRunner = Arc::new(move |task| match task {
             BackgroundTask::Recover(recoveries) => service.recover(recoveries),
-            BackgroundTask::Expiry(task) => spawn(task.run(cores.clone())),
+            BackgroundTask::Expiry(task) => spawn_on(&task_threads, task.run(cores.clone())),
             BackgroundTask::Merge(order) => spawn(merge::freeze(cores.clone(), order)),
             BackgroundTask::Absorb(frozen) => spawn(merge::absorb(cores.clone(), frozen)),
             BackgroundTask::SaveCheckpoint(backup, number, checkpoint) => {

@@ -7,6 +7,9 @@
 //! A scan that runs in a background job needs extra care, because the range that its page covers is known only
 //! afterwards. Writes to the requested range are recorded in the meantime, and compared with the page when the job
 //! ends.
+//!
+//! All locks share one index, from which a dropped lock has to remove its spans one by one. For a long transaction that
+//! would stall the core, so the later spans of a large lock are in an index of its own, which is dropped as a whole.
 
 use crate::command::transaction::{Span, Token, covering_span};
 use crate::leader_request::READ_KEYS_MAX;
@@ -23,6 +26,9 @@ const ENTRY_BYTES: usize = 256;
 /// The maximum number of writes that are recorded while one page is read. At this number the page counts as
 /// overwritten.
 const PAGE_WRITES_MAX: usize = 1024;
+/// How many spans of one lock are in the shared index. A write has to search the own index of each lock that has more,
+/// and the memory budget allows only a few such locks.
+const SHARED_SPANS_MAX: usize = 8192;
 
 struct OptimisticLock {
     reader: u128,
@@ -36,7 +42,10 @@ pub(super) struct OptimisticLocks {
     /// Oldest first.
     locks: BTreeMap<Token, OptimisticLock>,
     readers: BTreeMap<u128, Token>,
+    /// The first `SHARED_SPANS_MAX` spans of each lock.
     index: SpanIndex<Token>,
+    /// The further spans of the locks that have any.
+    own_indexes: BTreeMap<Token, SpanIndex<Token>>,
     bytes: usize,
     /// No lock expires before this time.
     next_expiry: Nanos,
@@ -81,16 +90,19 @@ impl OptimisticLocks {
     /// Adds a span to a lock, if the lock still exists.
     pub(super) fn cover(&mut self, token: Token, span: &Span) {
         let Some(lock) = self.locks.get_mut(&token) else { return };
+        let is_in = |index: &SpanIndex<Token>| index.find(span.borrowed(), |owner| owner == token).is_some();
         // Checking for duplicates costs a lookup, so only large locks do it.
         if lock.spans.len() > READ_KEYS_MAX
             && matches!(span, Span::Key(_))
-            && self.index.find(span.borrowed(), |owner| owner == token).is_some()
+            && (is_in(&self.index) || self.own_indexes.get(&token).is_some_and(is_in))
         {
             return;
         }
         let span = span.copied();
         self.bytes += ENTRY_BYTES + span.size();
-        self.index.insert(span.clone(), token);
+        let is_shared = lock.spans.len() < SHARED_SPANS_MAX;
+        let index = if is_shared { &mut self.index } else { self.own_indexes.entry(token).or_default() };
+        index.insert(span.clone(), token);
         lock.spans.push(span);
     }
 
@@ -117,6 +129,9 @@ impl OptimisticLocks {
     /// Drops every lock that overlaps a written span, and records the write for the pages that are being read.
     pub(super) fn on_write(&mut self, span: Span<&[u8]>) {
         while let Some(token) = self.index.first(span) {
+            self.remove(token);
+        }
+        while let Some(token) = self.own_indexes.values().find_map(|index| index.first(span)) {
             self.remove(token);
         }
         self.requested.visit(span, |id| {
@@ -167,11 +182,11 @@ impl OptimisticLocks {
     fn remove(&mut self, token: Token) {
         let Some(lock) = self.locks.remove(&token) else { return };
         self.readers.remove(&lock.reader);
-        self.bytes -= ENTRY_BYTES;
-        for span in &lock.spans {
+        self.bytes -= ENTRY_BYTES + lock.spans.iter().map(|span| ENTRY_BYTES + span.size()).sum::<usize>();
+        for span in lock.spans.iter().take(SHARED_SPANS_MAX) {
             self.index.remove(span.borrowed(), token);
-            self.bytes -= ENTRY_BYTES + span.size();
         }
+        self.own_indexes.remove(&token);
         debug_assert_eq!(self.readers.len(), self.locks.len(), "each lock has exactly one reader");
         debug_assert!(
             !self.locks.is_empty() || (self.bytes == 0 && self.index.is_empty()),
@@ -179,5 +194,31 @@ impl OptimisticLocks {
             self.bytes,
             self.index
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_lock_shares_few_spans_and_is_dropped_by_a_write_to_any() {
+        let key = |number: usize| Span::Key(number.to_be_bytes()[..].into());
+        let count = 2 * SHARED_SPANS_MAX;
+        for written in [0, SHARED_SPANS_MAX - 1, SHARED_SPANS_MAX, count - 1] {
+            let mut locks = OptimisticLocks::default();
+            let token = locks.open(0, 7, Token(1, 1));
+            for number in (0..count).chain([count - 1]) {
+                locks.cover(token, &key(number));
+            }
+            assert_eq!(locks.locks[&token].spans.len(), count, "a duplicate is not added");
+            let shared = (0..count).filter(|number| locks.index.first(key(*number).borrowed()).is_some());
+            assert_eq!(shared.count(), SHARED_SPANS_MAX);
+
+            locks.on_write(key(count).borrowed());
+            assert_eq!(locks.renew(0, 7), Some(token));
+            locks.on_write(key(written).borrowed());
+            assert!(locks.is_empty() && locks.own_indexes.is_empty() && locks.bytes() == 0);
+        }
     }
 }

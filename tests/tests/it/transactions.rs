@@ -4,6 +4,7 @@ pub mod backups;
 mod contention;
 mod costs;
 mod kills;
+mod large_calls;
 mod layers;
 mod mutations;
 mod outcomes;

@@ -6,12 +6,15 @@ use super::slot::Wait;
 use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
-use floe_shard::{Descriptor, KeyRange, LeaderRequest, Refusal, Route, Versioned};
+use floe_shard::{BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, Versioned, ViewId};
 use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
 /// The timeout of a request whose response nobody waits for.
 pub const BACKGROUND_TIMEOUT_NS: Nanos = 5_000 * MS;
+/// The rejection of a read whose response does not fit into a node's send queues. They drain quickly, and may be full
+/// of the same call's other responses, so transactions and snapshots repeat the read until their deadline.
+pub const NO_ROOM: Reply = Reply::Refused(Refusal::Busy(BusyReason::Transport));
 
 /// The environment of async code. A request is sent immediately, without waiting to be polled, and is answered by
 /// its deadline.
@@ -34,6 +37,11 @@ pub trait Port: Send + Sync {
     /// Reads a key from a view that a leader in this process has published. Returns `None` if there is no such view,
     /// or if it cannot tell how old the row is.
     fn get_from_view(&self, _key: &[u8]) -> Option<DatedRow> {
+        None
+    }
+
+    /// Reads a key from a snapshot's view, if this process holds it and that needs no waiting.
+    fn get_from_snapshot(&self, _view: ViewId, _key: &[u8]) -> Option<Option<Versioned>> {
         None
     }
 
@@ -83,6 +91,22 @@ impl dyn Port + '_ {
             failure => return Err(failure),
         }
         Ok(())
+    }
+
+    /// Waits for the response to a read. While its node has no room for that, calls `resend` with backoff until the
+    /// deadline.
+    pub(crate) async fn resend_while_full(
+        &self,
+        sent: Wait,
+        deadline: Nanos,
+        resend: impl Fn() -> Wait,
+    ) -> Reply {
+        let mut backoff = Backoff::default();
+        let mut reply = sent.await;
+        while reply == NO_ROOM && backoff.wait(self, deadline).await.is_ok() {
+            reply = resend().await;
+        }
+        reply
     }
 
     /// Calls `send` with the shard at `position`, and retries with backoff until the request reaches that shard's

@@ -1,8 +1,18 @@
-//! Runs futures without an executor: a spawned future is polled by whichever thread wakes it. Coordinators and
-//! background tasks use this, so they need no async runtime and also run in the simulator.
+//! Runs futures without an executor. Coordinators and background tasks use this, so they need no async runtime and
+//! also run in the simulator.
+//!
+//! The thread that delivers a response is usually a core, which serves nothing else while it polls a task. Where a
+//! future runs therefore depends on how much it does between two responses:
+//!
+//! | work | how it runs | examples |
+//! |---|---|---|
+//! | little | [`spawn`]: on whichever thread wakes it, which saves a context switch | a small commit, a renewal |
+//! | much, for a node | [`spawn_on`] or [`spawn_resuming_on`]: on a pool | a large commit, a sweep |
+//! | any, for an application's call | in that call's future, or in a `SharedFuture` | a transaction's reads |
 
 use super::slot::GRACE_NS;
 use floe_os::clock;
+use floe_os::pool::Pool;
 use floe_raft::Nanos;
 use parking_lot::Mutex;
 use std::pin::{Pin, pin};
@@ -21,17 +31,35 @@ enum TaskState {
     },
 }
 
-struct Task(Mutex<TaskState>);
-
-/// Polls a future now, and again on whichever thread wakes it. That thread may be a core, so the future must never
-/// block.
-pub fn spawn(future: impl Future<Output = ()> + Send + 'static) {
-    Arc::new(Task(Mutex::new(TaskState::Waiting(Box::pin(future))))).wake();
+struct Task {
+    state: Mutex<TaskState>,
+    /// The threads that poll the future after a wakeup. Without them, the waking thread does.
+    pool: Option<Arc<Pool>>,
 }
 
-impl Wake for Task {
-    fn wake(self: Arc<Self>) {
-        let mut state = self.0.lock();
+/// Polls a future now, and again on whichever thread wakes it. That thread may be a core, so the future must never
+/// block, and its work between two responses must be small whatever a client sends.
+pub fn spawn(future: impl Future<Output = ()> + Send + 'static) {
+    Task::new(future, None).poll();
+}
+
+/// Polls a future only on the threads of a pool.
+pub fn spawn_on(pool: &Arc<Pool>, future: impl Future<Output = ()> + Send + 'static) {
+    Task::new(future, Some(pool.clone())).wake();
+}
+
+/// Polls a future now, and after that only on the threads of a pool.
+pub fn spawn_resuming_on(pool: &Arc<Pool>, future: impl Future<Output = ()> + Send + 'static) {
+    Task::new(future, Some(pool.clone())).poll();
+}
+
+impl Task {
+    fn new(future: impl Future<Output = ()> + Send + 'static, pool: Option<Arc<Pool>>) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::new(TaskState::Waiting(Box::pin(future))), pool })
+    }
+
+    fn poll(self: Arc<Self>) {
+        let mut state = self.state.lock();
         // If another thread is already polling the future, setting the flag makes that thread poll once more.
         let TaskState::Waiting(mut future) =
             std::mem::replace(&mut *state, TaskState::Polled { is_woken: true })
@@ -47,10 +75,23 @@ impl Wake for Task {
             if future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                 return;
             }
-            state = self.0.lock();
+            state = self.state.lock();
         }
         debug_assert!(matches!(*state, TaskState::Polled { is_woken: false }), "a wakeup would be lost");
         *state = TaskState::Waiting(future);
+    }
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        if let Some(pool) = &self.pool {
+            let task = Arc::clone(&self);
+            if pool.run(move || task.poll()).is_ok() {
+                return;
+            }
+            // The pool is closed or cannot start a thread. The task must still finish, because it owes a response.
+        }
+        self.poll();
     }
 }
 
@@ -65,13 +106,18 @@ impl Wake for Unpark {
 /// Blocks this thread on a future. Returns `None` if the future is still pending one second after its deadline,
 /// which happens when a core hangs.
 pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T> {
+    block_on_until(future, || deadline)
+}
+
+/// Like [`block_on`], for a future whose deadline may be extended while it runs.
+pub(crate) fn block_on_until<T>(future: impl Future<Output = T>, deadline: impl Fn() -> Nanos) -> Option<T> {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        let remaining_ns = deadline.saturating_add(GRACE_NS).checked_sub(clock::now())?;
+        let remaining_ns = deadline().saturating_add(GRACE_NS).checked_sub(clock::now())?;
         thread::park_timeout(Duration::from_nanos(remaining_ns));
     }
 }

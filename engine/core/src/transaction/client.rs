@@ -6,6 +6,7 @@
 //! | `commit` | turns the reads and writes into a batch, and its response into the outcome |
 //! | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
 //! | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
+//! | `gets` | batches the gets that are awaited together |
 //! | `appends` | versionstamped keys |
 //! | `reread` | repeats the reads whose locks were lost, for example in a split |
 //! | `queue_position` | the call's ticket and claims, which order it on contended keys |
@@ -20,6 +21,7 @@ mod commit;
 mod conflict;
 mod coverage;
 mod deleted_ranges;
+mod gets;
 mod interactive;
 mod pacer;
 mod queue_position;

@@ -1,5 +1,7 @@
 //! A model of two shards with a manual clock, and tests of the requests that a transaction sends to them.
 
+mod busy_nodes;
+mod long_transactions;
 mod model_cluster;
 mod read_calls;
 mod shared_snapshots;
@@ -80,6 +82,23 @@ pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
+/// Awaits futures together, and returns their outputs in order.
+async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
+    let mut all = Vec::from_iter(futures.into_iter().map(|future| (Box::pin(future), None)));
+    std::future::poll_fn(|context| {
+        for (future, output) in &mut all {
+            if output.is_none()
+                && let Poll::Ready(ready) = future.as_mut().poll(context)
+            {
+                *output = Some(ready);
+            }
+        }
+        if all.iter().all(|(_, output)| output.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    all.into_iter().filter_map(|(_, output)| output).collect()
+}
+
 impl StubPort for EmptyShards {
     fn clock(&self) -> Nanos {
         *self.now.lock()
@@ -158,6 +177,18 @@ fn unlocked_reads_are_repeated_once_and_later_reads_take_locks() {
     finish(tx.get("b")).unwrap();
     drop(tx);
     assert_eq!(port.take_kinds(), ["locked read", "release", "release"]);
+}
+
+#[test]
+fn reads_take_locks_once_repeating_the_unlocked_ones_would_be_slow() {
+    let port = EmptyShards::new();
+    *port.view_age_ns.lock() = Some(60 * SECOND);
+    let tx = Caller { timeout_ns: 100 * MS, ..port.caller() }.begin();
+    for number in 0..1_500_u32 {
+        finish(tx.get(number.to_be_bytes())).unwrap();
+    }
+    let kinds = port.take_kinds();
+    assert_eq!((kinds.len(), kinds.partition_point(|kind| *kind == "unlocked read")), (1_500, 1_000));
 }
 
 #[test]

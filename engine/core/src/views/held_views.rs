@@ -18,7 +18,7 @@ use super::snapshots::Snapshots;
 use crate::op::{HolderRequest, Op, Reply};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest};
+use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest, Versioned};
 use floe_shard::transaction::Footprint;
 use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
@@ -163,6 +163,15 @@ impl HeldViews {
         let state = state.or_else(|| self.snapshots.lock().get(view.number));
         let state = state.or_else(|| self.checkpoints.get(now, view.number));
         if view.node == self.node { state } else { None }
+    }
+
+    /// Reads a key from a snapshot's view, if that is held here and the read needs no waiting.
+    pub fn get_from_snapshot(&self, view: ViewId, key: &[u8]) -> Option<Option<Versioned>> {
+        if view.node != self.node {
+            return None;
+        }
+        let state = self.snapshots.lock().get(view.number)?;
+        if state.range.contains(key) { state.view.get_now(key) } else { None }
     }
 
     /// Reads a later page of a scan on the calling thread, from a view that is held here.

@@ -5,7 +5,8 @@
 //! it, and the view's note says that all its rows are old, the response has only their age. Otherwise the same request
 //! continues to the replica, and the client needs no second round trip.
 //!
-//! The gateway calls this for its remote clients, and a core for the requests that other nodes have forwarded.
+//! The gateway calls this for its remote clients, and a core for the requests that other nodes have forwarded. Both
+//! also serve the gets of snapshots here. Those name their view, and need neither a lease nor an age.
 //!
 //! The client takes the rows as valid from `response - age` until `request`, as it does for any read
 //! (`transaction/client/read_validator.rs`). That holds for three reasons:
@@ -20,11 +21,16 @@ use crate::op::{Op, Reply};
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::Page;
-use floe_shard::{Consistency, QueryResult};
+use floe_shard::{Consistency, QueryResult, Rest, Row};
 
-/// Returns the reply and the number of keys that it covers, or `None` if the request must go to the leader's replica.
+/// Returns the reply and the number of keys that it covers, or `None` if the request must take the usual path.
 /// It never blocks. `clock` is called once, after the view is loaded.
 pub fn serve(cells: &ReadCells, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<(Reply, u64)> {
+    if let Some((view, key)) = request.as_snapshot_get() {
+        let row = cells.views.get_from_snapshot(view, key)?;
+        let rows = Vec::from_iter(row.map(|value| Row { key: key.clone(), value }));
+        return Some((Reply::Rows { rows, rest: Rest::Nothing }, 1));
+    }
     let (route, reads) = request.as_unlocked_read()?;
     let open = cells.load(route.shard, Consistency::Linearizable)?;
     let note = open.note()?;

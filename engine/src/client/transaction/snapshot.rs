@@ -4,7 +4,7 @@
 use crate::client::call::{WaitMode, complete};
 use crate::client::scan::{Pages, ScanOptions};
 use crate::client::{Client, Scan};
-use crate::error::ReadError;
+use crate::error::{ReadError, TransactError};
 use bytes::Bytes;
 use floe_core::bounds::{KeyBounds, successor};
 use floe_core::op::HeldView;
@@ -30,6 +30,8 @@ use std::time::Duration;
 pub struct Snapshot {
     client: Client,
     views: Arc<Views>,
+    /// A read-only transaction on the views, which batches the gets that are awaited together.
+    gets: Transaction,
 }
 
 impl Client {
@@ -52,7 +54,7 @@ impl Client {
     /// # Errors
     /// See [`ReadError`]. The call times out if one of the shards has no leader, or if a key stays locked.
     pub async fn snapshot(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
-        Ok(Snapshot { client: self.clone(), views: self.caller().snapshot(ranges.to_vec()).await? })
+        Ok(Snapshot::new(self, self.caller().snapshot(ranges.to_vec()).await?))
     }
 
     /// Blocking version of [`Client::snapshot`].
@@ -94,7 +96,7 @@ impl Client {
     pub async fn snapshot_all(&self, max_age: Duration) -> Result<Snapshot, ReadError> {
         let max_age_ns = max_age.as_nanos().try_into().unwrap_or(Nanos::MAX);
         let views = self.caller().snapshot_all(&self.snapshot_cache, max_age_ns).await?;
-        Ok(Snapshot { client: self.clone(), views })
+        Ok(Snapshot::new(self, views))
     }
 
     /// Blocking version of [`Client::snapshot_all`].
@@ -114,12 +116,20 @@ impl Client {
 }
 
 impl Snapshot {
-    /// Reads the value that a key has in the snapshot.
+    fn new(client: &Client, views: Arc<Views>) -> Self {
+        Self { client: client.clone(), gets: client.caller().begin_in(views.clone()), views }
+    }
+
+    /// Reads the value that a key has in the snapshot. Gets that are awaited together are sent like one
+    /// [`Snapshot::get_many`].
     ///
     /// # Errors
     /// See [`ReadError`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ReadError> {
-        Ok(self.scan(only(key.as_ref())?).await?.pop().map(|row| row.value.value))
+        self.gets.get(key).await.map_err(|error| match error {
+            TransactError::Read(error) => error,
+            other => unreachable!("a transaction that only gets from a snapshot has failed with {other:?}"),
+        })
     }
 
     /// Blocking version of [`Snapshot::get`].
@@ -127,6 +137,7 @@ impl Snapshot {
     /// # Errors
     /// See [`ReadError`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ReadError> {
+        // The scan of one key is served as a get, and reads a local disk on this thread.
         Ok(self.scan_blocking(only(key.as_ref())?)?.pop().map(|row| row.value.value))
     }
 

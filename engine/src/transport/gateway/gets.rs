@@ -200,7 +200,7 @@ impl Gateway {
         })
     }
 
-    /// Like [`Gateway::read`], for the reads of transactions that have arrived in a control frame.
+    /// Like [`Gateway::read`], for the gets of snapshots, and the reads of transactions in a control frame.
     pub(super) fn read_unlocked(
         self: &Arc<Self>,
         session: &Arc<Session>,

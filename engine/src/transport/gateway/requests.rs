@@ -134,6 +134,7 @@ impl ClientContext {
         let count = messages.len();
         let mut gets = Vec::new();
         let mut writes = Vec::new();
+        let mut snapshot_gets = Vec::new();
         let deadline_of = |remaining_ns: Nanos| now + remaining_ns.min(REMAINING_MAX_NS);
         for message in messages {
             let (id, remaining_ns, request) = match message {
@@ -181,11 +182,12 @@ impl ClientContext {
             if !matches!(request, Request::Read { .. }) {
                 self.post_writes(&mut writes, &body, now);
             }
-            self.on_request(id, request, deadline_of(remaining_ns));
+            self.on_request(id, request, deadline_of(remaining_ns), &mut snapshot_gets);
         }
 
         self.post_writes(&mut writes, &body, now);
-        self.serve_gets(gets, body, began)
+        self.serve_gets(gets, body, began)?;
+        self.gateway.read_unlocked(&self.session, snapshot_gets.into_iter(), began)
     }
 
     /// Admits a single op, or sends its rejection.
@@ -194,11 +196,22 @@ impl ClientContext {
         self.admit(id, op, deadline).map_err(|refusal| self.session.refuse(id, class, refusal)).ok()
     }
 
-    /// Handles one request of a batch frame. Older clients also send their control requests this way.
-    fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
+    /// Handles one request of a batch frame. Older clients also send their control requests this way. A snapshot's
+    /// get is only admitted, and added to `snapshot_gets`.
+    fn on_request(
+        &mut self,
+        id: u64,
+        request: Request,
+        deadline: Nanos,
+        snapshot_gets: &mut Vec<AdmittedRequest>,
+    ) {
         let Some(control) = v5::decode_request(&request) else {
-            if let Some(admitted) = self.admit_or_reject(id, request.into(), deadline) {
-                self.gateway.post(&self.session, admitted);
+            match self.admit_or_reject(id, request.into(), deadline) {
+                Some(admitted) if admitted.request.as_snapshot_get().is_some() => {
+                    snapshot_gets.push(admitted)
+                }
+                Some(admitted) => self.gateway.post(&self.session, admitted),
+                None => {}
             }
             return;
         };

@@ -6,7 +6,9 @@ use super::{all_rows, beside_transfers, cluster, conflict_once, total};
 use crate::api::clients;
 use crate::fixture::{GUARD, await_that, block_on, start_cluster};
 use floe::testing::Cluster;
-use floe::{Bytes, Client, ConflictReason, ScanOptions, TransactError, Transaction, WriteBatch, WriteError};
+use floe::{
+    Bytes, Client, ConflictReason, NodeId, ScanOptions, TransactError, Transaction, WriteBatch, WriteError,
+};
 
 /// Each of these keys is in a shard of its own.
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -164,4 +166,23 @@ fn read_takes_another_snapshot_if_its_node_restarts() {
         tx.get_blocking("a")
     });
     assert_eq!((value, &reasons[2..]), (Ok(Some("".into())), &[Some(ConflictReason::SnapshotGone)][..]));
+}
+
+#[test]
+fn read_succeeds_while_shards_that_it_does_not_read_are_down() {
+    let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
+    let mut cluster = start_cluster(3, |node| node.boundaries(&all[1..]).set("replication", 1));
+    let client = cluster.client(1).with_timeout(GUARD);
+    client.transact_blocking(|tx| tx.get_many_blocking(all)).unwrap();
+    let leaders = cluster.engine(3).leaders();
+    let is_elsewhere = |key: &&str| leaders.get(&client.shard_of(key)) != Some(&Some(NodeId(3)));
+    let keys = Vec::from_iter(all.into_iter().filter(is_elsewhere));
+    assert_eq!(keys.len(), 6);
+    cluster.stop(3);
+
+    let values = client.with_timeout(GUARD / 3).read_blocking(|tx| {
+        conflict_once(&tx, &client, keys[0])?;
+        keys.iter().map(|key| tx.get_blocking(key)).collect::<Result<Vec<_>, _>>()
+    });
+    assert_eq!(values.map(|values| values.len()), Ok(6));
 }

@@ -26,7 +26,6 @@ use super::reread::{reread, reread_scans};
 use crate::error::{TransactError, WriteError};
 use crate::op::{QueueEntry, Reply, Transact, feature_of_batch};
 use crate::placement::ClusterFeature;
-use crate::routing::task::block_on;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{LeaderReply, Refusal, UnknownReason};
@@ -143,7 +142,8 @@ impl Transaction {
         loop {
             let required_count = writes.checks.len();
             let (mut transact, queue_entry) = self.build_request(writes, primary.clone())?;
-            let reply = Reply::from(reader.caller.commit(&mut transact, Some(queue_entry), deadline).await);
+            let commit = reader.caller.commit(&mut transact, Some(queue_entry), reader.extended(deadline));
+            let reply = Reply::from(commit.await);
             let batch = &transact.batch;
             let table = self.port().routing_table();
             reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
@@ -245,7 +245,7 @@ impl Transaction {
     }
 
     pub(super) fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
-        block_on(self.end(commits), self.deadline()).unwrap_or(Err(NO_RESPONSE.into()))
+        self.block_on(self.end(commits)).unwrap_or(Err(NO_RESPONSE.into()))
     }
 }
 

@@ -59,13 +59,18 @@ pub(super) fn add_shards(
     spans: impl IntoIterator<Item = Span>,
     table: &RoutingTable,
 ) {
-    let is_covered = |span: &Span| {
-        let preceding = ranges.partition_point(|range| &range.start[..] <= span.start());
-        ranges[..preceding].last().is_some_and(|range| span.is_within(range))
-    };
-    let missing =
-        Vec::from_iter(spans.into_iter().filter(|span| !is_covered(span)).map(|span| span.to_range()));
-    if !missing.is_empty() {
+    let mut spans = spans.into_iter();
+    loop {
+        let is_covered = |span: &Span| {
+            let preceding = ranges.partition_point(|range| &range.start[..] <= span.start());
+            ranges[..preceding].last().is_some_and(|range| span.is_within(range))
+        };
+        // Millions of spans may share a few shards, so only some are collected at a time.
+        let missing = spans.by_ref().filter(|span| !is_covered(span)).take(ranges.len().max(1024));
+        let missing = Vec::from_iter(missing.map(|span| span.to_range()));
+        if missing.is_empty() {
+            return;
+        }
         ranges.extend(whole_shards(&merged(missing), &table.map()));
         *ranges = merged(std::mem::take(ranges));
     }

@@ -1,18 +1,19 @@
 //! [`Transaction`], the public handle of an interactive transaction, with its reads.
 //!
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. Its other
-//! methods are in `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs`, `retry.rs` and `snapshot_reads.rs`.
+//! methods are in `gets.rs`, `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs`, `retry.rs` and `snapshot_reads.rs`.
 
 use super::Caller;
 use super::conflict::Conflict;
 use super::coverage::ReadableSnapshot;
+use super::gets::UnsentGets;
 use super::queue_position::QueuePosition;
-use super::reader::{ReadMode, Reader};
+use super::reader::{ReadMode, Reader, Values};
 use super::views::Views;
 use super::write_set::WriteSet;
 use crate::error::{ReadError, TransactError, WriteError};
 use crate::routing::port::Port;
-use crate::routing::task::block_on;
+use crate::routing::task::block_on_until;
 use crate::scan_options::ScanOptions;
 
 use bytes::Bytes;
@@ -28,7 +29,8 @@ use std::sync::Arc;
 ///
 /// Its reads see one consistent state of the cluster, plus its own writes. They are linearizable regardless of the
 /// client's consistency setting. Its writes are buffered in this process until it commits. The client's timeout
-/// applies to each call separately.
+/// applies to each call separately. If a call has to repeat thousands of earlier reads, for example after a leader
+/// change, the timeout starts again with each batch of them.
 ///
 /// A transaction may read any number of rows. If it writes, its writes and the keys that it has read may total 16
 /// MiB, and only one shard may receive more than 4 MiB of that. A write that exceeds a limit makes all later reads
@@ -78,6 +80,8 @@ pub(super) struct SharedTransaction {
     pub(super) kind: TransactionKind,
     /// Why the call's previous attempt failed.
     pub(super) previous_conflict: Option<Conflict>,
+    /// For checked gets, and for unchecked ones.
+    pub(super) unsent_gets: [Mutex<UnsentGets>; 2],
     pub(super) state: Mutex<WriteState>,
 }
 
@@ -157,10 +161,11 @@ impl Caller {
         })
     }
 
-    /// Begins an attempt of `Client::read`. Without a snapshot, it reads optimistically.
+    /// Begins an attempt of `Client::read`. Without a snapshot, it reads from the leaders.
     pub(super) fn begin_read_attempt(
         self,
         snapshot: Option<ReadableSnapshot>,
+        position: QueuePosition,
         previous_conflict: Option<Conflict>,
     ) -> Transaction {
         let (snapshot, readable) = snapshot.map(|taken| (taken.views, taken.readable)).unzip();
@@ -169,7 +174,7 @@ impl Caller {
             readable: readable.unwrap_or_default(),
             kind: TransactionKind::ReadAttempt,
             previous_conflict,
-            ..self.shared(QueuePosition::default())
+            ..self.shared(position)
         })
     }
 
@@ -193,6 +198,7 @@ impl Caller {
             readable: Vec::new(),
             kind: TransactionKind::ReadWrite,
             previous_conflict: None,
+            unsent_gets: Default::default(),
             state: Mutex::default(),
         }
     }
@@ -210,13 +216,10 @@ impl Transaction {
     /// calls on this transaction then fail too. See [`TransactError`] for the other errors.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
-        if self.mode != ReadMode::Checked
-            || self.shared.snapshot.is_some()
-            || self.state()?.writes.hides(&key)
-        {
+        if self.mode == ReadMode::ForUpdate || self.state()?.writes.hides(&key) {
             return Ok(Box::pin(self.get_many([key])).await?.remove(0));
         }
-        let stored = self.fail_on_conflict(self.shared.reader.get(key.clone(), self.deadline()).await)?;
+        let stored = self.stored_value(key.clone()).await?;
         Ok(self.state()?.writes.value_of(&key, stored)?.map(|value| value.to_bytes()))
     }
 
@@ -294,16 +297,8 @@ impl Transaction {
         }
 
         let (positions, keys): (Vec<_>, Vec<_>) = to_read.into_iter().unzip();
-        let stored = if keys.is_empty() {
-            Vec::new()
-        } else if let Some(views) = &self.shared.snapshot {
-            Box::pin(self.snapshot_values(views, &keys)).await?
-        } else {
-            if self.mode == ReadMode::Unchecked {
-                self.on_touched(keys.iter().cloned().map(Span::Key));
-            }
-            self.fail_on_conflict(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?
-        };
+        let stored =
+            if keys.is_empty() { Vec::new() } else { self.stored_values(&keys, self.deadline()).await? };
         debug_assert_eq!(stored.len(), keys.len(), "each key must get a result");
 
         let writes = &self.state()?.writes;
@@ -402,11 +397,17 @@ impl Transaction {
         &self,
         read: impl Future<Output = Result<T, TransactError>>,
     ) -> Result<T, TransactError> {
-        block_on(read, self.deadline()).unwrap_or(Err(ReadError::TimedOut.into()))
+        self.block_on(read).unwrap_or(Err(ReadError::TimedOut.into()))
+    }
+
+    /// Runs a call on the calling thread. Returns `None` if it outlasts its deadline, because a core hangs.
+    pub(super) fn block_on<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        let deadline = self.deadline();
+        block_on_until(call, || self.shared.reader.extended(deadline))
     }
 
     /// Passes on the result of a read, and fails the transaction permanently if it is a conflict.
-    fn fail_on_conflict<T>(&self, read: Result<T, TransactError>) -> Result<T, TransactError> {
+    pub(super) fn fail_on_conflict<T>(&self, read: Result<T, TransactError>) -> Result<T, TransactError> {
         match read {
             Err(TransactError::Conflict) => Err(self.shared.state.lock().fail(TransactError::Conflict)),
             read => read,
@@ -458,6 +459,21 @@ impl Transaction {
         }
         let rows = writes.overlay(&covered, page.rows, read_options, limit)?;
         Ok((covered, rows))
+    }
+
+    /// Reads many keys, without the transaction's own writes.
+    pub(super) async fn stored_values(
+        &self,
+        keys: &[SmallBytes],
+        deadline: Nanos,
+    ) -> Result<Values, TransactError> {
+        if let Some(views) = &self.shared.snapshot {
+            return Box::pin(self.snapshot_values(views, keys, deadline)).await;
+        }
+        if self.mode == ReadMode::Unchecked {
+            self.on_touched(keys.iter().cloned().map(Span::Key));
+        }
+        self.fail_on_conflict(self.shared.reader.get_many(keys, self.mode, deadline).await)
     }
 
     /// Reads one key or the first page of a range, without the transaction's own writes.

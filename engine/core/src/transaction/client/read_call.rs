@@ -12,15 +12,21 @@
 //! Each snapshot is a new one, so an attempt never combines views from different moments. All are taken during the
 //! call, which makes it strictly serializable. The last widening covers all keys, so writers cannot starve the call.
 //!
+//! Those snapshots cover shards and keys that the closure may never read, and one of them may be unavailable or locked.
+//! So the call waits only a short time, its *patience*, for a snapshot. If none comes, it queues for its keys as
+//! `transact` does, which needs nothing else. If it still conflicts after that long again, it leaves the queue and
+//! tries another snapshot with twice the patience, because the first may just have been slow.
+//!
 //! Invariant: a read that an attempt cannot serve fails that attempt permanently. The closure's result is then
 //! discarded, even if it has ignored the error.
 
-use super::conflict::ConflictReason;
+use super::conflict::{Conflict, ConflictReason};
 use super::coverage::{ReadableSnapshot, add_shards, whole_shards};
+use super::queue_position::QueuePosition;
 use super::retry::final_result;
 use super::{Caller, SnapshotCache, Transaction};
 use crate::error::{ReadError, TransactError};
-use crate::routing::port::Backoff;
+use crate::routing::port::{Backoff, MS};
 use crate::routing::task::block_on;
 use crate::transaction::common::merged;
 use floe_raft::{Nanos, if_planted};
@@ -29,6 +35,8 @@ use floe_shard::transaction::Span;
 
 /// The widening with this number covers all keys.
 const WIDENINGS_MAX: u32 = 3;
+/// The initial patience is a third of the timeout, but at most this.
+const FIRST_PATIENCE_NS_MAX: Nanos = 1_000 * MS;
 
 /// The state that passes from one attempt to the next.
 struct ReadCall<'a> {
@@ -37,6 +45,10 @@ struct ReadCall<'a> {
     /// The keys that the attempts have touched, as sorted and disjoint ranges.
     touched: Vec<KeyRange>,
     widenings: u32,
+    /// How long the call waits for a snapshot.
+    patience_ns: Nanos,
+    /// After a snapshot has failed, the call keeps its place in the queue until this time.
+    queues_until: Nanos,
     /// Applies to the retries that the application requests, and to snapshots that fail.
     backoff: Backoff,
 }
@@ -52,8 +64,8 @@ impl Caller {
         F: Future<Output = Result<T, E>>,
         E: From<TransactError>,
     {
-        let mut call = ReadCall::new(cache, self.deadline());
-        let mut transaction = self.begin_read_attempt(None, None);
+        let mut call = ReadCall::new(cache, &self);
+        let mut transaction = self.begin_read_attempt(None, QueuePosition::default(), None);
         loop {
             let result = body(transaction.clone()).await;
             match transaction.end_read_attempt() {
@@ -70,9 +82,9 @@ impl Caller {
         cache: &SnapshotCache,
         mut body: impl FnMut(Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        let deadline = self.deadline();
-        let mut call = ReadCall::new(cache, deadline);
-        let mut transaction = self.begin_read_attempt(None, None);
+        let mut call = ReadCall::new(cache, &self);
+        let deadline = call.deadline;
+        let mut transaction = self.begin_read_attempt(None, QueuePosition::default(), None);
         loop {
             let result = body(transaction.clone());
             match transaction.end_read_attempt() {
@@ -86,22 +98,40 @@ impl Caller {
 }
 
 impl<'a> ReadCall<'a> {
-    fn new(cache: &'a SnapshotCache, deadline: Nanos) -> Self {
-        Self { cache, deadline, touched: Vec::new(), widenings: 0, backoff: Backoff::for_conflicts() }
+    fn new(cache: &'a SnapshotCache, caller: &Caller) -> Self {
+        Self {
+            cache,
+            deadline: caller.deadline(),
+            touched: Vec::new(),
+            widenings: 0,
+            patience_ns: FIRST_PATIENCE_NS_MAX.min(caller.timeout_ns / 3),
+            queues_until: 0,
+            backoff: Backoff::for_conflicts(),
+        }
     }
 
     /// Prepares the attempt that follows a conflict.
     async fn next_attempt(&mut self, failed: Transaction) -> Result<Transaction, ReadError> {
         let caller = failed.shared.reader.caller.clone();
         let conflict = failed.conflict();
-        self.touched = merged([std::mem::take(&mut self.touched), failed.touched_ranges()].concat());
+        let reason = conflict.as_ref().map(|conflict| conflict.reason);
+        let position = failed.shared.reader.take_queue_position();
+        failed.add_touched_shards(&mut self.touched);
         drop(failed);
 
-        match conflict.as_ref().map(|conflict| conflict.reason) {
+        if position.has_ticket()
+            && reason != Some(ConflictReason::Requested)
+            && caller.port.now() < self.queues_until
+        {
+            return Ok(begin_queued(caller, position, conflict));
+        }
+        position.leave(&*caller.port);
+
+        match reason {
             // The application is waiting for a change. Polling with snapshots would pause the writer that makes it.
             Some(ConflictReason::Requested) => {
                 self.backoff.wait(&*caller.port, self.deadline).await.map_err(|_| ReadError::TimedOut)?;
-                return Ok(caller.begin_read_attempt(None, conflict));
+                return Ok(caller.begin_read_attempt(None, QueuePosition::default(), conflict));
             }
             Some(ConflictReason::OutsideSnapshot) => self.widenings += 1,
             _ => {}
@@ -114,31 +144,47 @@ impl<'a> ReadCall<'a> {
         } else {
             whole_shards(&self.touched, &caller.port.routing_table().map())
         };
-        let snapshot = self.take_snapshot(&caller).await?;
-        Ok(caller.begin_read_attempt(Some(snapshot), conflict))
-    }
-
-    /// Takes a snapshot of the touched keys. The application has not asked for one, so a transient failure, such as a
-    /// node's limit on snapshots, is retried until the deadline.
-    async fn take_snapshot(&mut self, caller: &Caller) -> Result<ReadableSnapshot, ReadError> {
-        let port = &*caller.port;
-        let pacer = &self.cache.read_pacer;
-        loop {
-            pacer.wait(port, 0, self.deadline).await;
-            let requested_at = port.now();
-            if requested_at >= self.deadline {
-                return Err(ReadError::TimedOut);
-            }
-            let result = caller.snapshot_readable(&self.touched, self.deadline).await;
-            pacer.on_response(requested_at, port.now(), result.as_ref().ok().map(|taken| &*taken.views));
-            match result {
-                Err(error) if error.is_retryable() => {
-                    self.backoff.wait(port, self.deadline).await.map_err(|_| error)?
-                }
-                result => return result,
+        match self.take_snapshot(&caller).await {
+            Ok(snapshot) => Ok(caller.begin_read_attempt(Some(snapshot), QueuePosition::default(), conflict)),
+            Err(error) if caller.port.now() >= self.deadline => Err(error),
+            // If the failure concerns the closure's own keys, its reads are going to report it.
+            Err(_) => {
+                self.queues_until = self.deadline.min(caller.port.now().saturating_add(self.patience_ns));
+                self.patience_ns = self.patience_ns.saturating_mul(2);
+                Ok(begin_queued(caller, QueuePosition::default(), conflict))
             }
         }
     }
+
+    /// Takes a snapshot of the touched keys. A transient failure, such as a node's limit on snapshots, is retried while
+    /// the patience lasts.
+    async fn take_snapshot(&mut self, caller: &Caller) -> Result<ReadableSnapshot, ReadError> {
+        let port = &*caller.port;
+        let pacer = &self.cache.read_pacer;
+        pacer.wait(port, 0, self.deadline).await;
+        if port.now() >= self.deadline {
+            return Err(ReadError::TimedOut);
+        }
+        let until = self.deadline.min(port.now().saturating_add(self.patience_ns));
+        loop {
+            let requested_at = port.now();
+            let result = caller.snapshot_readable(&self.touched, until).await;
+            pacer.on_response(requested_at, port.now(), result.as_ref().ok().map(|taken| &*taken.views));
+            match result {
+                Err(error) if error.is_retryable() => {
+                    self.backoff.wait(port, until).await.map_err(|_| error)?
+                }
+                result => return result,
+            }
+            pacer.wait(port, 0, until).await;
+        }
+    }
+}
+
+/// Begins an attempt that reads from the leaders and leaves claims.
+fn begin_queued(caller: Caller, mut position: QueuePosition, conflict: Option<Conflict>) -> Transaction {
+    position.prepare_retry(&[], &*caller.port);
+    caller.begin_read_attempt(None, position, conflict)
 }
 
 impl Transaction {
@@ -147,16 +193,21 @@ impl Transaction {
     fn end_read_attempt(&self) -> Result<(), TransactError> {
         let ended = self.shared.state.lock().end_without_writes();
         self.shared.reader.release_locks();
+        // After a conflict, the next attempt may inherit the claims.
+        if ended != Err(TransactError::Conflict) {
+            self.shared.reader.take_queue_position().leave(self.port());
+        }
         if let Some(views) = &self.shared.snapshot {
             views.release();
         }
         ended
     }
 
-    /// The keys that this attempt has read, or has tried to read.
-    fn touched_ranges(&self) -> Vec<KeyRange> {
+    /// Adds the shards that this attempt has read, or has tried to read, to sorted and disjoint ranges.
+    fn add_touched_shards(&self, ranges: &mut Vec<KeyRange>) {
         let reader = self.shared.reader.state.lock();
-        Vec::from_iter(reader.reads.spans().map(Span::to_range).chain(reader.touched.iter().cloned()))
+        *ranges = merged([&ranges[..], &reader.touched].concat());
+        add_shards(ranges, reader.reads.spans().cloned(), self.port().routing_table());
     }
 
     /// In an attempt of `Client::read`, makes the next snapshot cover spans that the read set does not show.

@@ -35,13 +35,29 @@ impl ReadSummary {
     }
 }
 
+/// Inclusive bounds on the spans under one lock.
+struct Extent {
+    first: Span,
+    last: Span,
+}
+
+fn extend(extents: &mut BTreeMap<LockId, Extent>, lock: LockId, span: &Span) {
+    let extent = extents.entry(lock).or_insert_with(|| Extent { first: span.clone(), last: span.clone() });
+    if *span < extent.first {
+        extent.first = span.clone();
+    } else if *span > extent.last {
+        extent.last = span.clone();
+    }
+}
+
 #[derive(Default)]
 pub(super) struct ReadSet {
     /// One entry per key and per page. A single entry for a whole scan would be unsafe, because a high version in
     /// one page could hide a later change in another.
     by_span: BTreeMap<Span, (ReadSummary, LockId)>,
-    /// An index of `by_span` by lock. Most transactions never lose a lock, so it is built when it is first needed.
-    by_lock: Option<BTreeMap<LockId, BTreeSet<Span>>>,
+    /// For each lock, the part of `by_span` that contains its reads. Most transactions never lose a lock, so this is
+    /// built when it is first needed.
+    extents: Option<BTreeMap<LockId, Extent>>,
     scanned_rows: usize,
     bytes: usize,
     /// Whether a row without a version has been read.
@@ -81,8 +97,8 @@ impl ReadSet {
                 self.bytes += summary.size(span);
                 self.has_values |= summary.value.is_some();
                 entry.insert((summary, lock));
-                if let Some(by_lock) = &mut self.by_lock {
-                    by_lock.entry(lock).or_default().insert(span.clone());
+                if let Some(extents) = &mut self.extents {
+                    extend(extents, lock, span);
                 }
             }
         }
@@ -90,11 +106,7 @@ impl ReadSet {
     }
 
     pub(super) fn remove(&mut self, span: &Span) {
-        if let Some((summary, lock)) = self.by_span.remove(span) {
-            if let Some(spans) = self.by_lock.as_mut().and_then(|by_lock| by_lock.get_mut(&lock)) {
-                let was_indexed = spans.remove(span);
-                debug_assert!(was_indexed, "{span:?} is missing from the index of {lock:?}");
-            }
+        if let Some((summary, _)) = self.by_span.remove(span) {
             self.scanned_rows -= scanned_rows(span, &summary);
             self.bytes -= summary.size(span);
         }
@@ -106,18 +118,41 @@ impl ReadSet {
         Vec::from_iter(BTreeSet::from_iter(ranges.map(|(_, (_, lock))| *lock)))
     }
 
-    /// Returns the reads that depend on one of these locks, in key order.
-    pub(super) fn under_locks(&mut self, locks: &[LockId]) -> Vec<(Span, ReadSummary)> {
-        let by_lock = self.by_lock.get_or_insert_with(|| {
-            let mut by_lock = BTreeMap::<_, BTreeSet<_>>::new();
+    /// Returns the first reads that depend on one of these locks, and whether there are more. They have at most
+    /// `rows_max` rows together, unless it is a single one. A read that has found nothing counts as one row.
+    pub(super) fn first_under_locks(
+        &mut self,
+        locks: &[LockId],
+        rows_max: usize,
+    ) -> (Vec<(Span, ReadSummary)>, bool) {
+        let extents = self.extents.get_or_insert_with(|| {
+            let mut extents = BTreeMap::new();
             for (span, (_, lock)) in &self.by_span {
-                by_lock.entry(*lock).or_default().insert(span.clone());
+                extend(&mut extents, *lock, span);
             }
-            by_lock
+            extents
         });
-        let mut spans = Vec::from_iter(locks.iter().filter_map(|lock| by_lock.get(lock)).flatten());
-        spans.sort_unstable();
-        spans.into_iter().map(|span| (span.clone(), self.by_span[span].0.clone())).collect()
+        let mut reads = Vec::new();
+        let mut rows = 0;
+        for lock in locks {
+            let Some(extent) = extents.get_mut(lock) else { continue };
+            let candidates = self.by_span.range(&extent.first..=&extent.last);
+            let mut own = candidates.filter(|(_, (_, other))| other == lock).peekable();
+            // Shrink the extent, so that the next call does not pass the reads that have moved to other locks.
+            let Some((first, _)) = own.peek() else {
+                extents.remove(lock);
+                continue;
+            };
+            extent.first = (*first).clone();
+            for (span, (summary, _)) in own {
+                rows += summary.rows.max(1) as usize;
+                if rows > rows_max && !reads.is_empty() {
+                    return (reads, true);
+                }
+                reads.push((span.clone(), summary.clone()));
+            }
+        }
+        (reads, false)
     }
 
     /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica

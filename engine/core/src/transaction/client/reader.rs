@@ -9,7 +9,7 @@
 //! For example, `join!(tx.get("a"), tx.get("b"), tx.get("x"))` proceeds as follows if `a` and `b` are in one shard
 //! and `x` is in another:
 //!
-//! 1. Each `get` yields once, so the three keys are collected into one batch.
+//! 1. Each `get` yields once, so the three keys are collected into one batch (`gets.rs`).
 //! 2. `send` issues one `ReadMany` request per shard, and both run in parallel.
 //! 3. `accept` checks each response, and adds it to the read set and to the `ReadValidator`.
 //! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
@@ -18,8 +18,8 @@
 //! A key whose leader is in this process skips all that if its row has not changed recently (`get_from_view`). Another
 //! node may also serve such rows from a view, and then responds without a lock (`views/unlocked_reads.rs`).
 //!
-//! Batched gets and validation rounds run as separate tasks, because several futures wait for them and the
-//! application may drop any of those.
+//! Invariant: all of this runs in the application's futures, and never in a task that a core could resume, because a
+//! transaction may have any number of reads.
 
 use super::Caller;
 use super::conflict::Conflict;
@@ -29,16 +29,18 @@ use super::read_validator::{LockId, ReadValidator, UNLOCKED};
 use super::reread::reread;
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
-use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow, NO_ROOM};
 use crate::routing::routing_table::Position;
+use crate::routing::shared_future::SharedFuture;
 use crate::routing::slot::Wait;
-use crate::routing::task::{Promise, spawn, yield_now};
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span, Token};
 use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 
 /// The maximum number of requests that one read has in flight.
 const REQUESTS_MAX: usize = 64;
@@ -46,8 +48,10 @@ const REQUESTS_MAX: usize = 64;
 /// A transaction that has read more than this does not read from decided parts, whose values count against its size.
 const DECIDED_READ_BYTES_MAX: usize = 64 << 10;
 
-/// The result of a task that several reads wait for.
-type SharedResult<T> = Arc<Promise<Result<T, TransactError>>>;
+/// The first validation round has to repeat all reads that have no lock. To keep that well within a call's timeout, an
+/// attempt makes at most one such read for this much of the timeout. Repeating one takes a few microseconds.
+const TIMEOUT_PER_UNLOCKED_READ_NS: Nanos = 100_000;
+
 pub(super) type Values = Vec<Option<SmallBytes>>;
 
 /// How a read takes part in the transaction.
@@ -67,6 +71,8 @@ pub(super) struct Reader {
     pub(super) caller: Caller,
     /// A random id, under which the leaders keep this attempt's optimistic locks.
     id: u128,
+    /// No call ends before this time, because many reads had to be repeated (`reread.rs`).
+    extended_deadline: AtomicU64,
     pub(super) state: Mutex<ReadState>,
 }
 
@@ -82,12 +88,10 @@ pub(super) struct ReadState {
     claimed: Option<Span>,
     /// The first conflict that was found.
     pub(super) conflict: Option<Conflict>,
-    /// The validation round in flight. There is at most one.
-    round: Option<SharedResult<()>>,
-    /// A get has yielded to let other gets join its batch.
-    is_batching: bool,
-    /// The keys of the batch that has not been sent yet, and its future result.
-    unsent_batch: Option<(Vec<SmallBytes>, SharedResult<Values>)>,
+    /// The validation round in flight. There is at most one, and it ends early if no read waits for it any more.
+    round: Weak<SharedFuture<Result<(), TransactError>>>,
+    /// The number of keys that were read without a lock, or were allowed to be.
+    unlocked_reads: u64,
 }
 
 impl ReadState {
@@ -104,16 +108,9 @@ impl ReadState {
         }
         // The leader does not say which write has dropped a lock, so the key is known only if the lock had just one.
         let broken_lock = self.read_validator.broken_lock()?;
-        let reads = self.reads.under_locks(&[broken_lock]);
-        let only_span = if let [(span, _)] = &reads[..] { Some(span) } else { None };
+        let (reads, has_more) = self.reads.first_under_locks(&[broken_lock], 1);
+        let only_span = reads.first().filter(|_| !has_more).map(|(span, _)| span);
         Some(Conflict::overtaken(only_span))
-    }
-
-    /// Adds a key to the pending batch. Returns the position of its value in the batch's result, and that result.
-    fn add_to_batch(&mut self, key: &SmallBytes) -> (usize, SharedResult<Values>) {
-        let (keys, result) = self.unsent_batch.get_or_insert_default();
-        keys.push(key.clone());
-        (keys.len() - 1, result.clone())
     }
 }
 
@@ -133,49 +130,27 @@ impl Reader {
         Arc::new(Self {
             id: caller.port.random_id(),
             caller,
+            extended_deadline: AtomicU64::new(0),
             state: Mutex::new(ReadState { queue_position, ..ReadState::default() }),
         })
     }
 
-    /// Reads one key. Gets that start before this one is polled again are sent together with it.
+    /// Returns the deadline that applies to a call whose own is `deadline`.
+    pub(super) fn extended(&self, deadline: Nanos) -> Nanos {
+        deadline.max(self.extended_deadline.load(Relaxed))
+    }
+
+    /// Restarts the timeout of all calls in progress.
+    pub(super) fn extend_deadline(&self) {
+        self.extended_deadline.fetch_max(self.caller.deadline(), Relaxed);
+    }
+
+    /// Reads one key from its leader.
     pub(super) async fn get(
         self: &Arc<Self>,
         key: SmallBytes,
         deadline: Nanos,
     ) -> Result<Option<SmallBytes>, TransactError> {
-        if let Some(value) = self.get_from_view(&key) {
-            self.settle(ReadMode::Checked, deadline).await?;
-            return Ok(value);
-        }
-
-        // The first get joins a batch only if another get has created one. A lone get therefore needs no task.
-        let is_first = !std::mem::replace(&mut self.state.lock().is_batching, true);
-        let mut joined = if is_first { None } else { Some(self.state.lock().add_to_batch(&key)) };
-        yield_now().await;
-
-        // Whichever get resumes first sends the batch, so it does not matter if the first one was dropped.
-        let unsent = {
-            let mut state = self.state.lock();
-            if is_first && state.unsent_batch.is_some() {
-                joined = Some(state.add_to_batch(&key));
-            }
-            state.is_batching = false;
-            state.unsent_batch.take()
-        };
-        if let Some((keys, result)) = unsent {
-            let this = self.clone();
-            spawn(async move { result.fulfill(this.get_many(&keys, ReadMode::Checked, deadline).await) });
-        }
-
-        if let Some((at, result)) = joined {
-            match result.wait().await {
-                Ok(values) => return Ok(values[at].clone()),
-                Err(TransactError::Conflict) => return Err(TransactError::Conflict),
-                // The error may concern another key of the batch, so read this key alone.
-                Err(_) => {}
-            }
-        }
-
         let mut page =
             self.page(Span::Key(key), &self.options_for_values(), ReadMode::Checked, deadline).await?;
         Ok(page.rows.pop().map(|(.., value)| value))
@@ -213,11 +188,14 @@ impl Reader {
 
     /// Reads a key from a published view on this thread, without taking a lock. Returns `None` if the leader has to be
     /// asked instead.
-    fn get_from_view(&self, key: &SmallBytes) -> Option<Option<SmallBytes>> {
+    pub(super) fn get_from_view(&self, key: &SmallBytes) -> Option<Option<SmallBytes>> {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
         // A call with a ticket has to leave claims, and a round in flight may be replacing the reads without a lock.
-        if state.queue_position.has_ticket() || state.round.is_some() {
+        if state.queue_position.has_ticket()
+            || state.round.strong_count() > 0
+            || !self.may_read_unlocked(&state)
+        {
             return None;
         }
         let loaded_after = port.now();
@@ -226,6 +204,7 @@ impl Reader {
         if !state.read_validator.add_local(&page.covered, unchanged_since, loaded_after) {
             return None;
         }
+        state.unlocked_reads += 1;
         // The leader is in this process and supports claims, so a retry can queue instead of backing off.
         state.queue_position.leader_supports_claims = true;
         if let Err(conflict) = state.reads.add_page(&page, UNLOCKED) {
@@ -237,6 +216,10 @@ impl Reader {
             self.maybe_renew();
         }
         Some(page.rows.pop().map(|(.., value)| value))
+    }
+
+    fn may_read_unlocked(&self, state: &ReadState) -> bool {
+        state.unlocked_reads < self.caller.timeout_ns / TIMEOUT_PER_UNLOCKED_READ_NS
     }
 
     /// Reads one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only flag.
@@ -264,17 +247,22 @@ impl Reader {
         mut take: impl FnMut(usize, Route, Page),
     ) -> Result<(), TransactError> {
         let port = &*self.caller.port;
+        let deadline = self.extended(deadline);
         let mut backoff = Backoff::default();
         // A request reads either several keys or one range.
         let mut keys_max = if let Some((Span::Key(_), _)) = wanted.first() { READ_KEYS_MAX } else { 1 };
         let mut requests_max = len_limit(REQUESTS_MAX);
+        let mut is_sorted = false;
         while !wanted.is_empty() {
             // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
-            wanted.sort_unstable();
+            if !std::mem::replace(&mut is_sorted, true) {
+                wanted.sort_unstable();
+            }
             let send = || self.send(&mut wanted, keys_max, options, mode, deadline);
             let sent = Vec::from_iter(std::iter::from_fn(send).take(requests_max));
             let request_count = sent.len();
             let mut needs_backoff = sent.is_empty();
+            let mut busy = None;
             // Nothing could be sent if the routing table has no entry for the last span.
             if sent.is_empty()
                 && let Some((in_gap, _)) = wanted.last()
@@ -296,8 +284,11 @@ impl Reader {
                             .ok_or_else(|| read_failure(Reply::MISMATCHED))?
                     }
                     // A node rejects reads while large responses pile up, and those may be this read's own.
-                    Err(Reply::Refused(Refusal::Busy(_))) if request_count > 1 => {
-                        requests_max = request_count / 2;
+                    Err(failure @ Reply::Refused(Refusal::Busy(_)))
+                        if request_count > 1 || failure == NO_ROOM =>
+                    {
+                        requests_max = (request_count / 2).max(1);
+                        busy = Some(failure);
                         needs_backoff = true;
                         Vec::new()
                     }
@@ -313,11 +304,12 @@ impl Reader {
                 for ((_, at), page) in requested.drain(..pages.len()).zip(pages) {
                     take(at, route, page);
                 }
+                is_sorted &= requested.is_empty();
                 wanted.append(&mut requested);
             }
 
             if needs_backoff {
-                backoff.wait(port, deadline).await.map_err(read_failure)?;
+                backoff.wait(port, deadline).await.map_err(|late| read_failure(busy.unwrap_or(late)))?;
             }
         }
         Ok(())
@@ -355,8 +347,13 @@ impl Reader {
             reads.ticket = state.queue_position.ticket_for(route);
         }
         // A round has to repeat the reads that have no lock. After the first round, more are likely to follow.
-        reads.accepts_unlocked =
-            mode == ReadMode::Checked && reads.ticket.is_none() && !state.read_validator.has_needed_round();
+        reads.accepts_unlocked = mode == ReadMode::Checked
+            && reads.ticket.is_none()
+            && !state.read_validator.has_needed_round()
+            && self.may_read_unlocked(&state);
+        if reads.accepts_unlocked && matches!(wanted[0], (Span::Key(_), _)) {
+            state.unlocked_reads += wanted.len() as u64;
+        }
         reads.begins_retry = std::mem::take(&mut state.queue_position.is_uncounted_retry);
         reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
             let access = if mode == ReadMode::ForUpdate {
@@ -455,14 +452,18 @@ impl Reader {
 
     /// Waits until all reads so far are known to be consistent. Unless locks are lost, that takes at most two rounds:
     /// one that was already in flight, and one that starts after it.
-    async fn settle(self: &Arc<Self>, mode: ReadMode, deadline: Nanos) -> Result<(), TransactError> {
+    pub(super) async fn settle(
+        self: &Arc<Self>,
+        mode: ReadMode,
+        deadline: Nanos,
+    ) -> Result<(), TransactError> {
         debug_assert!(mode != ReadMode::Reread, "a repeated read would wait for the round that runs it");
         if mode == ReadMode::Unchecked {
             return Ok(());
         }
         let mut tick = None;
         loop {
-            let (round, started) = {
+            let (round, is_own) = {
                 let ReadState { read_validator, round, conflict, .. } = &mut *self.state.lock();
                 if conflict.is_some() {
                     return Err(TransactError::Conflict);
@@ -474,24 +475,26 @@ impl Reader {
                     return Ok(());
                 }
                 // Join the round in flight if there is one, and otherwise start one.
-                let started = round.is_none().then(|| read_validator.begin_round(self.caller.port.now()));
-                (round.get_or_insert_default().clone(), started)
+                if let Some(in_flight) = round.upgrade() {
+                    (in_flight, false)
+                } else {
+                    let (began, locks) = read_validator.begin_round(self.caller.port.now());
+                    let this = self.clone();
+                    let started = SharedFuture::new(&self.caller.port, async move {
+                        let result = this.validate(began, locks, deadline).await;
+                        this.state.lock().round = Weak::new();
+                        result
+                    });
+                    *round = Arc::downgrade(&started);
+                    (started, true)
+                }
             };
-            if let Some((began, locks)) = started {
-                self.spawn_round(began, locks, deadline);
+            match round.wait().await {
+                // The round has had the deadline of an earlier read.
+                Err(TransactError::Read(_)) if !is_own && self.caller.port.now() < deadline => {}
+                result => result.clone()?,
             }
-            round.wait().await.clone()?;
         }
-    }
-
-    /// Runs a validation round in its own task, and passes the result to the reads that wait for it.
-    fn spawn_round(self: &Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
-        let this = self.clone();
-        spawn(async move {
-            let result = this.validate(began, locks, deadline).await;
-            let round = this.state.lock().round.take().expect("only a round's own task ends it");
-            round.fulfill(result);
-        });
     }
 
     /// Runs one validation round, and repeats the reads whose locks are gone.
@@ -509,15 +512,15 @@ impl Reader {
     ) -> Result<Vec<LockId>, TransactError> {
         let port = &*self.caller.port;
         let reader = self.id;
-        let send_validate = |id @ (route, lock)| {
-            (id, port.send_to_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
-        };
+        let deadline = self.extended(deadline);
+        let send_validate =
+            |(route, lock)| port.send_to_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
         // No leader can confirm the reads from views, so they are repeated like those whose lock is gone.
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
         if_planted!(Bug::UnlockedReadValidated if !lost.is_empty() => lost.clear());
-        let in_flight = Vec::from_iter(locks.into_iter().map(send_validate));
-        for (id, reply) in in_flight {
-            match reply.await.into_leader_reply() {
+        let in_flight = Vec::from_iter(locks.into_iter().map(|id| (id, send_validate(id))));
+        for (id, sent) in in_flight {
+            match port.resend_while_full(sent, deadline, || send_validate(id)).await.into_leader_reply() {
                 Ok(LeaderReply::Done) => {}
                 Ok(LeaderReply::Broken { .. }) => lost.push(id),
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.

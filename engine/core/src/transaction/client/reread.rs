@@ -12,14 +12,22 @@
 //! A repeated read is a new read with its own validity interval, and does not extend the old one. An absent row may
 //! have come and gone in between, so the result says nothing about that time. The transaction's point in time
 //! therefore moves forward, and the next round confirms its other reads for the new point.
+//!
+//! A transaction may have made its reads in any number of calls, so repeating them cannot fit into one timeout. They
+//! are repeated in *steps* of a bounded size, and if there are several, each restarts the timeout. That applies only if
+//! the repetition begins before the call's own deadline, so a call that keeps losing its locks still ends.
 
 use super::conflict::Conflict;
 use super::read_set::ReadSummary;
 use super::read_validator::LockId;
 use super::reader::{ReadMode, Reader};
 use crate::error::TransactError;
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, Span};
+
+/// The number of rows in a step, unless it is a single page of a scan.
+const STEP_ROWS_MAX: usize = 4096;
 
 /// The progress of repeating one read.
 struct RepeatedRead {
@@ -69,17 +77,23 @@ pub(super) async fn reread(
     mut lost: Vec<LockId>,
     deadline: Nanos,
 ) -> Result<(), TransactError> {
+    let is_in_time = reader.caller.port.now() < deadline;
+    let mut has_several_steps = false;
     loop {
         // A response that was in flight during the round may add another read under a lost lock.
         let reads = {
             let mut state = reader.state.lock();
-            let reads = state.reads.under_locks(&lost);
+            let (reads, has_more) = state.reads.first_under_locks(&lost, len_limit(STEP_ROWS_MAX));
+            has_several_steps |= has_more;
             if reads.is_empty() {
                 state.read_validator.forget_lost(&lost);
                 return Ok(());
             }
             reads
         };
+        if has_several_steps && is_in_time {
+            reader.extend_deadline();
+        }
         let (keys, ranges) =
             reads.into_iter().map(RepeatedRead::new).partition(|read| matches!(read.span, Span::Key(_)));
         repeat(reader, keys, &mut lost, deadline).await?;

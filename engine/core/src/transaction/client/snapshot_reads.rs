@@ -22,22 +22,23 @@ impl Transaction {
         &self,
         views: &Views,
         keys: &[SmallBytes],
+        deadline: Nanos,
     ) -> Result<Values, TransactError> {
         if self.shared.kind.is_read_attempt() {
             let spans = keys.iter().cloned().map(Span::Key);
             let outside = Vec::from_iter(spans.filter(|span| views.leading_part(span, false).is_none()));
             if !outside.is_empty() {
                 if_planted!(Bug::OutsideKeysReadAtLeaders =>
-                    return self.shared.reader.get_many(keys, ReadMode::Unchecked, self.deadline()).await);
+                    return self.shared.reader.get_many(keys, ReadMode::Unchecked, deadline).await);
                 return Err(self.on_outside(outside, false));
             }
         }
-        let mut values = Vec::with_capacity(keys.len());
-        let take = |mut page: Page| {
+        let mut values = vec![None; keys.len()];
+        let take = |at: usize, mut page: Page| {
             self.record(&page);
-            values.push(page.rows.pop().map(|(.., value)| value));
+            values[at] = page.rows.pop().map(|(.., value)| value);
         };
-        let read = views.read_keys(self.port(), keys, self.deadline(), take).await;
+        let read = views.read_keys(self.port(), keys, deadline, take).await;
         read.map_err(|error| self.on_snapshot_error(error))?;
         Ok(values)
     }
@@ -57,7 +58,7 @@ impl Transaction {
             };
             span = inside;
         }
-        let read = views.page(self.port(), &span, options, deadline)?.await;
+        let read = views.page(self.port(), &span, options, deadline).await;
         let page = read.map_err(|error| self.on_snapshot_error(error))?;
         self.record(&page);
         Ok(page)

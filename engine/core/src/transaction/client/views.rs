@@ -3,12 +3,16 @@
 //!
 //! Each view stays on the node that took it, so reads go to that node even if the shard has since split, moved or
 //! changed its leader.
+//!
+//! A get is read on the caller's thread if this process holds the view and the row is cached. Otherwise it is sent as a
+//! scan of one key, which the node recognizes and serves like a plain get (`views/unlocked_reads.rs`). As for plain
+//! gets, many such requests are in flight, so they share frames and system calls.
 
 use super::Caller;
 use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
-use crate::routing::port::Port;
+use crate::routing::port::{Backoff, NO_ROOM, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn};
@@ -23,6 +27,7 @@ use floe_shard::{
     UnknownReason, ViewId,
 };
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,8 +35,11 @@ use std::sync::{Arc, Weak};
 
 /// The renewal interval. It is short enough that several renewals in a row may be lost.
 const RENEW_NS: Nanos = HELD_NS_MAX / 6;
-/// The maximum number of gets in flight.
-const GETS_MAX: usize = 64;
+/// The number of gets that a call has in flight before it knows the size of its values, and afterwards.
+const FIRST_GETS_MAX: usize = 64;
+const GETS_MAX: usize = 256;
+/// Fewer gets are sent if their responses are expected to exceed this size together.
+const GET_BYTES_MAX: usize = 8 << 20;
 
 /// The views of a snapshot, and the nodes that hold them.
 pub struct Views {
@@ -145,8 +153,8 @@ impl Views {
         if span.is_within(range) { Some(span.clone()) } else { span.clip(range).map(Span::from) }
     }
 
-    /// Returns the shard and the view in which a scan of this range starts.
-    pub fn first_view_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
+    /// Returns the view in which a scan of this range starts.
+    fn first_held(&self, range: &KeyRange, reverse: bool) -> Result<&HeldView, ReadError> {
         if !self.ranges.iter().any(|own| own.covers(range)) {
             let start = escape(&range.start);
             let end = escape(&range.end);
@@ -161,7 +169,12 @@ impl Views {
                 view.span.start() <= &range.start[..]
             }
         });
-        let view = self.held[..preceding].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        self.held[..preceding].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))
+    }
+
+    /// Returns the shard and the view in which a scan of this range starts.
+    pub fn first_view_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
+        let view = self.first_held(range, reverse)?;
         // A view stays readable whatever happens to its shard, so the epoch and the members are placeholders.
         let descriptor = Descriptor {
             shard: ShardId(view.shard),
@@ -171,43 +184,37 @@ impl Views {
             next_replica_id: 0,
             feature_level: 0,
         };
-        Ok((descriptor, ViewId { node: NodeId(view.node), number: view.number }))
+        Ok((descriptor, id_of(view)))
     }
 
-    /// Requests one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only
-    /// flag.
-    pub(super) fn page<'a>(
-        &'a self,
+    /// Reads one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only flag.
+    pub(super) async fn page(
+        &self,
         port: &dyn Port,
         span: &Span,
         options: &Reads,
         deadline: Nanos,
-    ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<'a>, ReadError> {
-        let Reads { limit, reverse, is_keys_only, .. } = *options;
-        let (Descriptor { shard, range, .. }, view) = self.first_view_of(&span.to_range(), reverse)?;
-        let requested = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
-        let KeyRange { start, end } = requested.clone();
+    ) -> Result<Page, ReadError> {
+        let view = self.first_held(&span.to_range(), options.reverse)?;
+        let requested =
+            span.clip(&view.span.to_range()).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        let send = || port.send(request_for(view, requested.clone(), options), deadline);
+        let reply = port.resend_while_full(send(), deadline, send).await;
         let covered = if let Span::Key(_) = span { span.clone() } else { requested.into() };
-        // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
-        let mut query =
-            Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
-        if is_keys_only {
-            query.set_keys_only();
-        }
-        let consistency = Consistency::Linearizable;
-        let reply = port.send(Op::Read { shard, range_epoch: 1, query, consistency, is_keys_only }, deadline);
-        Ok(async move {
-            match reply.await {
-                Reply::Rows { rows, rest } => {
-                    Ok(Page::new(covered, reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
-                }
-                Reply::Refused(Refusal::ViewGone) => {
-                    self.on_view_gone();
-                    Err(ReadError::SnapshotGone)
-                }
-                other => Err(read_failure(other)),
+        self.page_of(reply, covered, options.reverse)
+    }
+
+    fn page_of(&self, reply: Reply, covered: Span, reverse: bool) -> Result<Page, ReadError> {
+        match reply {
+            Reply::Rows { rows, rest } => {
+                Ok(Page::new(covered, reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
             }
-        })
+            Reply::Refused(Refusal::ViewGone) => {
+                self.on_view_gone();
+                Err(ReadError::SnapshotGone)
+            }
+            other => Err(read_failure(other)),
+        }
     }
 
     /// Reads many keys, and returns their values in the order of the keys.
@@ -217,45 +224,76 @@ impl Views {
         keys: &[SmallBytes],
         deadline: Nanos,
     ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
-        let mut values = Vec::with_capacity(keys.len());
-        let take = |mut page: Page| values.push(page.rows.pop().map(|(.., value)| value));
+        let mut values = vec![None; keys.len()];
+        let take = |at: usize, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
         self.read_keys(port, keys, deadline, take).await?;
         Ok(values)
     }
 
-    /// Reads many keys, and passes their pages to `take` in the order of the keys.
+    /// Reads many keys, and passes each page to `take` with the position of its key.
     pub(super) async fn read_keys(
         &self,
         port: &dyn Port,
         keys: &[SmallBytes],
         deadline: Nanos,
-        mut take: impl FnMut(Page),
+        mut take: impl FnMut(usize, Page),
     ) -> Result<(), ReadError> {
-        let mut taken = 0;
-        let mut window = len_limit(GETS_MAX);
-        while taken < keys.len() {
-            let request_key =
-                |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
-            let pages = Vec::from_iter(keys[taken..].iter().take(window).map(request_key));
-            let mut is_busy = false;
-            for page in pages {
-                match page?.await {
-                    // The values must stay in order, so all keys from the rejected one on are read again.
-                    _ if is_busy => {}
-                    // A node rejects reads while large responses pile up, and those may be this call's own.
-                    Err(ReadError::Busy(_)) if window > 1 => {
-                        is_busy = true;
-                        window = window.div_ceil(4);
-                    }
-                    page => {
-                        take(page?);
-                        taken += 1;
-                    }
+        let mut unsent = 0..keys.len();
+        let mut rejected = Vec::new();
+        let mut in_flight = VecDeque::new();
+        let mut window = len_limit(FIRST_GETS_MAX);
+        let mut backoff = Backoff::default();
+        loop {
+            while in_flight.len() < window
+                && let Some(at) = rejected.pop().or_else(|| unsent.next())
+            {
+                let key = Span::Key(keys[at].clone());
+                let range = key.to_range();
+                let view = self.first_held(&range, false)?;
+                if let Some(row) = port.get_from_snapshot(id_of(view), &keys[at]) {
+                    take(at, Page::new(key, false, QueryResult::Value(row)));
+                } else {
+                    in_flight
+                        .push_back((at, port.send(request_for(view, range, &Reads::default()), deadline)));
+                }
+            }
+
+            let Some((at, sent)) = in_flight.pop_front() else { return Ok(()) };
+            match sent.await {
+                // A node rejects reads while large responses pile up, and those may be this call's own.
+                Reply::Refused(Refusal::Busy(_)) if !in_flight.is_empty() || window > 1 => {
+                    rejected.push(at);
+                    window = window.div_ceil(2);
+                }
+                reply if reply == NO_ROOM => {
+                    rejected.push(at);
+                    backoff.wait(port, deadline).await.map_err(|_| read_failure(reply))?;
+                }
+                reply => {
+                    let fitting = GET_BYTES_MAX / reply.row_bytes().max(1);
+                    window = (window + 1).min(fitting).clamp(1, len_limit(GETS_MAX));
+                    take(at, self.page_of(reply, Span::Key(keys[at].clone()), false)?);
                 }
             }
         }
-        Ok(())
     }
+}
+
+fn id_of(view: &HeldView) -> ViewId {
+    ViewId { node: NodeId(view.node), number: view.number }
+}
+
+/// Builds the request for the first page of a range within a view.
+fn request_for(view: &HeldView, KeyRange { start, end }: KeyRange, options: &Reads) -> Op {
+    let Reads { limit, reverse, is_keys_only, .. } = *options;
+    // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
+    let bytes_max = (PAGE_BYTES_MAX - 1) | 1;
+    let mut query = Query::Scan { start, end, limit, bytes_max, reverse, view: Some(id_of(view)) };
+    if is_keys_only {
+        query.set_keys_only();
+    }
+    let consistency = Consistency::Linearizable;
+    Op::Read { shard: ShardId(view.shard), range_epoch: 1, query, consistency, is_keys_only }
 }
 
 impl Drop for Views {

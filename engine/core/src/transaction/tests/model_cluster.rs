@@ -9,7 +9,7 @@ use crate::routing::task::spawn;
 use crate::transaction::{Caller, RECHECKED_ROWS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Change, Check, Page, Pages, Part, Span, Token};
+use floe_shard::transaction::{Change, Check, Page, Pages, Part, Span, Ticket, Token};
 use floe_shard::{
     BusyReason, KeyRange, LeaderReply, LeaderRequest, NodeId, Query, QueryResult, Refusal, Rest, Row,
     Versioned, pre_split,
@@ -53,10 +53,23 @@ pub(super) struct ModelState {
     pub(super) busy_snapshots: usize,
     /// The ranges that the client may read, if it has a role. It learns them only from a denial.
     pub(super) grants: Option<Vec<KeyRange>>,
+    /// A snapshot that includes this key times out, as if the key were locked or its shard had no leader.
+    pub(super) stuck_key: Option<&'static [u8]>,
+    /// The tickets whose claims have not been released, each with its shard.
+    pub(super) claims: BTreeSet<(u64, Ticket)>,
+    /// The rows up to this version have never changed. Reads of them take no lock, if they accept that.
+    old_version: u64,
+    /// How long a leader needs for each key or row that it reads. It serves one request after another.
+    pub(super) row_cost_ns: Nanos,
+    leader_busy_until: Nanos,
+    /// The number of keys and ranges that were requested from leaders.
+    pub(super) spans_requested: usize,
+    /// This many further reads are rejected, because the node has no room for their responses.
+    pub(super) busy_reads: usize,
 }
 
 fn rows_in(rows: &Rows, range: &KeyRange, limit: u32, reverse: bool) -> (Vec<Row>, bool) {
-    let inside = rows.iter().filter(|(key, _)| range.contains(key));
+    let inside = rows.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
     let mut found = Vec::from_iter(inside.map(|(key, value)| Row { key: key.clone(), value: value.clone() }));
     if reverse {
         found.reverse();
@@ -86,13 +99,30 @@ impl ModelState {
         match request {
             LeaderRequest::ReadMany(reads) => {
                 self.has_claims |= reads.ticket.is_some();
-                self.locks.extend(reads.reader.map(|reader| (shard, reader)));
+                self.claims.extend(reads.ticket.map(|ticket| (shard, ticket)));
+                self.spans_requested += reads.spans.len();
                 let page_of = |(span, _): &(Span, _)| {
                     let (rows, has_more) = rows_in(&self.rows, &span.to_range(), reads.limit, reads.reverse);
-                    let page = Page::new(span.clone(), reads.reverse, QueryResult::Rows(rows, has_more));
-                    Page { lock: self.lock(), ..page }
+                    Page::new(span.clone(), reads.reverse, QueryResult::Rows(rows, has_more))
                 };
-                LeaderReply::Pages(Pages::without_age(reads.spans.iter().map(page_of).collect()))
+                let mut pages = Vec::from_iter(reads.spans.iter().map(page_of));
+                let is_old = |page: &Page| match (&page.covered, &page.rows[..]) {
+                    (Span::Key(_), [(_, version, _)]) => *version <= self.old_version,
+                    _ => false,
+                };
+                let are_old = pages.iter().all(is_old);
+                if !are_old || !reads.accepts_unlocked {
+                    self.locks.extend(reads.reader.map(|reader| (shard, reader)));
+                    for page in &mut pages {
+                        page.lock = self.lock();
+                    }
+                }
+                let age_ns = if are_old { Nanos::MAX } else { 0 };
+                LeaderReply::Pages(Pages { age_ns, ..Pages::without_age(pages) })
+            }
+            LeaderRequest::Leave(ticket) => {
+                self.claims.remove(&(shard, *ticket));
+                LeaderReply::Done
             }
             LeaderRequest::Validate { lock, .. } if *lock != self.lock() => {
                 LeaderReply::Broken { read: None }
@@ -103,6 +133,23 @@ impl ModelState {
             }
             _ => LeaderReply::Done,
         }
+    }
+
+    /// Sends a leader's reply once the leader has had the time to read its rows.
+    fn reply_when_read(&mut self, reply: LeaderReply, deadline: Nanos) -> Wait {
+        let rows: usize = match &reply {
+            LeaderReply::Pages(found) => found.pages.iter().map(|page| page.rows.len().max(1)).sum(),
+            _ => 1,
+        };
+        self.leader_busy_until = self.leader_busy_until.max(self.now) + rows as u64 * self.row_cost_ns;
+        if self.leader_busy_until > deadline {
+            return self.time_out(deadline);
+        }
+        self.reply_after(self.leader_busy_until - self.now, Reply::Leader(reply.into()))
+    }
+
+    fn time_out(&mut self, deadline: Nanos) -> Wait {
+        self.reply_after(deadline.saturating_sub(self.now), Reply::Refused(Refusal::DeadlinePassed))
     }
 
     /// Returns how long a request for a snapshot waits for its round. The node rests for three rounds after each.
@@ -192,6 +239,12 @@ impl ModelCluster {
         state.rows.insert(Bytes::copy_from_slice(key.as_ref()), row);
     }
 
+    /// Makes all rows so far old.
+    pub(super) fn age_rows(&self) {
+        let state = &mut *self.state.lock();
+        state.old_version = state.version;
+    }
+
     pub(super) fn delete(&self, key: &str) {
         let mut state = self.state.lock();
         state.version += 1;
@@ -203,7 +256,7 @@ impl ModelCluster {
     }
 
     /// Fires the next timer, unless it is due after `until`. Returns whether it did.
-    fn fire_next(&self, until: Nanos) -> bool {
+    pub(super) fn fire_next(&self, until: Nanos) -> bool {
         let mut state = self.state.lock();
         let Some(next) = state.timers.first_entry().filter(|next| next.key().0 <= until) else {
             return false;
@@ -284,14 +337,30 @@ impl Port for ModelCluster {
     fn send(&self, op: Op, deadline: Nanos) -> Wait {
         let state = &mut *self.state.lock();
         state.requests += 1;
+        let is_read = match &op {
+            Op::Leader(_, request) => {
+                matches!(**request, LeaderRequest::ReadMany(_) | LeaderRequest::Validate { .. })
+            }
+            other => other.is_read(),
+        };
+        if is_read && state.busy_reads > 0 {
+            state.busy_reads -= 1;
+            return ready(Reply::busy(BusyReason::Transport));
+        }
+        let is_stuck = |span: &Span| state.stuck_key.is_some_and(|key| span.to_range().contains(key));
         ready(match op {
             Op::Leader(route, request) => {
-                Reply::Leader(state.serve_at_leader(route.shard.0, &request).into())
+                let reply = state.serve_at_leader(route.shard.0, &request);
+                if state.row_cost_ns > 0 {
+                    return state.reply_when_read(reply, deadline);
+                }
+                Reply::Leader(reply.into())
             }
             Op::Transact(transact, _) => state.commit(&transact.batch, &self.table),
-            Op::Snapshot { .. } if state.now + state.snapshot_latency_ns > deadline => {
-                let left_ns = deadline.saturating_sub(state.now);
-                return state.reply_after(left_ns, Reply::Refused(Refusal::DeadlinePassed));
+            Op::Snapshot { spans, .. }
+                if state.now + state.snapshot_latency_ns > deadline || spans.iter().any(is_stuck) =>
+            {
+                return state.time_out(deadline);
             }
             Op::Snapshot { spans, .. } => {
                 let latency_ns = state.wait_for_round() + state.snapshot_latency_ns;

@@ -266,3 +266,55 @@ fn concurrent_reads_with_conflicts_leave_the_writers_nine_tenths_of_the_time() {
         assert!(rounds <= 101, "{callers} callers have caused {rounds} pauses");
     }
 }
+
+#[test]
+fn read_does_not_need_the_shards_and_keys_that_it_never_reads() {
+    // The first key is in a shard that the closure reads, and the second is in another one.
+    for stuck_key in [&b"b"[..], &[0xF0]] {
+        let cluster = ModelCluster::new(16);
+        cluster.state.lock().stuck_key = Some(stuck_key);
+        let shared = cluster.clone();
+        let kept = Arc::new(Mutex::new(Vec::new()));
+        let clones = kept.clone();
+        let result = cluster.run(async move {
+            let cluster = &shared;
+            let body = |tx: Transaction| {
+                clones.lock().push(tx.clone());
+                async move {
+                    // The writer wins every time, unless a snapshot or a claim keeps it out.
+                    tx.get("a").await?;
+                    if cluster.state.lock().claims.is_empty() {
+                        cluster.put("a", "new");
+                    }
+                    tx.get("a").await?;
+                    for shard in 0..6 {
+                        tx.get([shard << 4]).await?;
+                    }
+                    Ok::<_, TransactError>(())
+                }
+            };
+            shared.caller().read(&SnapshotCache::default(), body).await
+        });
+        assert_eq!(result, Ok(()));
+        assert!(cluster.now() < 3 * SECOND && kept.lock().len() <= 5);
+        let state = cluster.state.lock();
+        assert!(state.claims.is_empty() && state.locks.is_empty() && state.held.is_empty());
+    }
+}
+
+#[test]
+fn read_that_keeps_conflicting_in_the_queue_waits_longer_for_a_slow_snapshot() {
+    let cluster = ModelCluster::new(1);
+    cluster.state.lock().snapshot_latency_ns = 1_500 * MS;
+    let shared = cluster.clone();
+    let result = cluster.run(async move {
+        let cluster = &shared;
+        let body = |tx| async move {
+            cluster.sleep(100 * MS).await;
+            read_around_write(&tx, cluster).await
+        };
+        shared.caller().read(&SnapshotCache::default(), body).await
+    });
+    assert_eq!(result, Ok(()));
+    assert!(cluster.state.lock().claims.is_empty());
+}

@@ -16,7 +16,7 @@ const VIEW_BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// So do the reads beyond this many keys in one turn, because each key may cost an SSTable block from the page cache.
 const VIEW_KEYS_PER_TURN: usize = 4096;
 
-/// Serves the transactional reads that peers have forwarded from published views.
+/// Serves the reads of transactions and snapshots that peers have forwarded, from views.
 #[derive(Default)]
 pub(super) struct ViewResponder {
     /// The time of the turn that `key_count` belongs to.
@@ -31,7 +31,8 @@ impl ViewResponder {
     /// and it has received the request before that time.
     #[inline]
     pub(super) fn respond(&mut self, peer: CoreAddr, op: &Op, cx: &mut Context) -> Option<Reply> {
-        let (_, reads) = op.as_unlocked_read()?;
+        let requested_keys =
+            if op.as_snapshot_get().is_some() { 1 } else { op.as_unlocked_read()?.1.spans.len() };
         let is_own_shard = op.shard().core(cx.config.cores) == cx.config.me.core;
         if !is_own_shard || cx.connections.backlog_bytes(peer) >= VIEW_BACKLOG_BYTES_MAX {
             return None;
@@ -42,7 +43,7 @@ impl ViewResponder {
         if self.key_count >= VIEW_KEYS_PER_TURN {
             return None;
         }
-        self.key_count += reads.spans.len();
+        self.key_count += requested_keys;
 
         let (reply, key_count) = unlocked_reads::serve(&cx.config.cells, op, || cx.now)?;
         cx.connections.reserve_rows(peer, reply.row_bytes(), cx.config.send_queue_bytes_max).ok()?;

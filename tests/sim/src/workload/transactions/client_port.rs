@@ -8,13 +8,14 @@ use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
 use crate::record::rare_events::SnapshotCallCounts;
 use bytes::Bytes;
-use floe_core::op::Op;
+use floe_core::op::{HolderRequest, Op};
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_shard::transaction::Ticket;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The port of one operation of a client.
@@ -78,6 +79,10 @@ pub(crate) struct ClientState {
     /// Whether the client has crashed, so that it sends nothing more.
     pub is_dead: AtomicBool,
     tickets: Mutex<BTreeSet<Ticket>>,
+    /// The client has not released the last snapshot that it has requested. Between attempts, that means it has failed.
+    has_unreleased_snapshot: AtomicBool,
+    /// The client has drawn a ticket although no snapshot had just failed.
+    pub has_queued_freely: AtomicBool,
 }
 
 impl ClientState {
@@ -88,7 +93,16 @@ impl ClientState {
             Op::Transact(_, queue_entry) => queue_entry.map(|entry| entry.ticket),
             _ => None,
         };
-        self.tickets().extend(ticket);
+        match request {
+            Op::Snapshot { .. } => self.has_unreleased_snapshot.store(true, Relaxed),
+            Op::Holder(_, HolderRequest::Release(_)) => self.has_unreleased_snapshot.store(false, Relaxed),
+            _ => {}
+        }
+        if ticket.is_some_and(|ticket| self.tickets().insert(ticket))
+            && !self.has_unreleased_snapshot.load(Relaxed)
+        {
+            self.has_queued_freely.store(true, Relaxed);
+        }
     }
 
     /// The tickets that the client has sent.

@@ -11,6 +11,7 @@ use floe_core::transaction::{Caller, ConflictReason, SnapshotCache, Transaction,
 use floe_raft::Nanos;
 use floe_shard::KeyRange;
 use floe_shard::transaction::Span;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 /// `read` promises that this widening covers all keys.
@@ -86,9 +87,8 @@ pub(crate) async fn read(port: Arc<dyn ClientPort>) {
         Err(TransactError::Conflict) => port.checkers().fail("no conflict", "`read` has conflicted".into()),
         Ok(_) | Err(_) => {}
     }
-    let tickets = reader.state().tickets();
-    if !tickets.is_empty() {
-        port.checkers().fail("no claims", format!("`read` has sent the tickets {tickets:?}"));
+    if reader.state().has_queued_freely.load(Relaxed) {
+        port.checkers().fail("no claims", "`read` has queued although no snapshot had failed".into());
     }
 }
 
