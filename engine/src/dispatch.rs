@@ -19,7 +19,7 @@ use floe_core::seam::Misrouted;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::{Consistency, KeyRange, Refusal, Versioned, ViewId};
+use floe_shard::{Consistency, KeyRange, Refusal, StateView, Versioned, ViewId};
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -220,6 +220,10 @@ impl<S: RequestSink> Port for SinkPort<S> {
     fn get_from_snapshot(&self, view: ViewId, key: &[u8]) -> Option<Option<Versioned>> {
         let cells = self.0.cells()?;
         cells.views.get_from_snapshot(view, key).inspect(|_| cells.served.count(Consistency::Linearizable))
+    }
+
+    fn hold_view(&self, snapshot: u128, state: StateView) -> Option<ViewId> {
+        self.0.cells()?.views.hold_alone(clock::now(), snapshot, state)
     }
 
     fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {

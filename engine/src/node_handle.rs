@@ -86,6 +86,10 @@ pub(crate) struct Cores {
 }
 
 impl dispatch::RequestSink for Cores {
+    fn cells(&self) -> Option<&ReadCells> {
+        Some(&self.cells)
+    }
+
     fn routing_table(&self) -> &routing_table::RoutingTable {
         &self.cells.routing_table
     }

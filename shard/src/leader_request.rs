@@ -33,7 +33,7 @@ pub enum LeaderRequest {
     Validate { reader: u128, lock: Token },
     /// Releases an optimistic lock.
     Release { reader: u128 },
-    /// Succeeds if the shard has a leader that can serve.
+    /// Succeeds once the shard has a leader that can serve, and its writers have had their turn since the last pause.
     Ping,
     /// Blocks writes to these spans for at most `limit_ns`, and takes a view.
     Pause { spans: Vec<Span>, limit_ns: Nanos, snapshot: u128, is_for_backup: bool },

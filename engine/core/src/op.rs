@@ -46,8 +46,9 @@ pub enum Op {
     /// Commits a batch across shards. The node that receives it acts as the coordinator.
     Transact(Arc<Transact>, Option<QueueEntry>),
     /// Takes a snapshot across shards, coordinated by the node that receives it. With a backup's id, the snapshot's
-    /// views are saved as checkpoints.
-    Snapshot { spans: Vec<Span>, backup: Option<u128> },
+    /// views are saved as checkpoints. With `accepts_list`, the reply may name a list of the views instead of
+    /// containing them (`transaction/view_list.rs`).
+    Snapshot { spans: Vec<Span>, backup: Option<u128>, accepts_list: bool },
     /// A request about the views that the given node holds.
     Holder(NodeId, HolderRequest),
     /// A request to the placement driver, which is the meta shard's leader.

@@ -8,13 +8,15 @@
 //! the simulator runs it unchanged. It needs no executor of its own: `routing/task.rs` says which thread runs what.
 //!
 //! The module `client` runs in the application's process, and `coordinator` in the node that receives a commit or a
-//! snapshot request. Neither depends on the other. `common` has the few helpers that both use.
+//! snapshot request. Neither depends on the other. `common` has the few helpers that both use, and `view_list` the
+//! form in which a very long list of views passes between them.
 
 mod client;
 mod common;
 mod coordinator;
 #[cfg(test)]
 mod tests;
+mod view_list;
 
 pub use client::{
     AppendedKey, Caller, Conflict, ConflictReason, LimitUsage, RECHECKED_ROWS_MAX, Savepoint, SnapshotCache,

@@ -15,6 +15,7 @@ use floe_core::op::{HeldView, HolderRequest, Op, Reply};
 use floe_core::placement::{ClusterStatus, NodeState};
 use floe_core::routing::slot::Wait;
 use floe_core::transaction::Caller;
+use floe_core::views::checkpoints::LISTED_MAX;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::{NodeId, Refusal};
@@ -28,6 +29,26 @@ const RESTART_NS: Nanos = 30_000_000_000;
 /// The number of pages read to confirm that the cluster serves keys that a checkpoint does not. One is not enough,
 /// because a scan's first pages may be short.
 const PROBE_PAGES: usize = 8;
+
+/// A node's checkpoints, each with whether it is durable.
+pub(super) struct CheckpointListing {
+    listed: BTreeMap<u64, bool>,
+    /// If the node has more than it lists, whether the others are known to be durable. A lost one then goes unnoticed
+    /// until it cannot be read.
+    unlisted: Option<bool>,
+}
+
+impl CheckpointListing {
+    fn new(all: Vec<(u64, bool)>) -> Self {
+        let unlisted = all.last().filter(|_| all.len() == LISTED_MAX).map(|(_, is_durable)| *is_durable);
+        Self { listed: BTreeMap::from_iter(all), unlisted }
+    }
+
+    /// Returns `None` if the node does not have the checkpoint.
+    pub(super) fn is_durable(&self, number: u64) -> Option<bool> {
+        self.listed.get(&number).copied().or(self.unlisted)
+    }
+}
 
 pub(super) struct CheckpointHolders {
     client: Client,
@@ -87,13 +108,15 @@ impl CheckpointHolders {
     pub(super) fn list_checkpoints(
         &mut self,
         checkpoint: &HeldView,
-    ) -> Result<BTreeMap<u64, bool>, BackupError> {
+    ) -> Result<CheckpointListing, BackupError> {
         self.keep_alive();
         let HeldView { node, number, .. } = *checkpoint;
         let why = match self.send_to_node(node, HolderRequest::ListCheckpoints(self.backup)).wait().outcome()
         {
-            Ok(Reply::Checkpoints(all)) if all.iter().any(|(listed, _)| *listed == number) => {
-                return Ok(BTreeMap::from_iter(all));
+            Ok(Reply::Checkpoints(all)) => {
+                let listing =
+                    Some(CheckpointListing::new(all)).filter(|all| all.is_durable(number).is_some());
+                return listing.ok_or(BackupError::CheckpointLost(NodeId(node)));
             }
             Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
             Err(Reply::Refused(Refusal::NotLeader { .. } | Refusal::DeadlinePassed)) => {
@@ -162,4 +185,23 @@ impl CheckpointHolders {
 
 pub(super) fn unavailable_error(HeldView { shard, node, .. }: &HeldView, why: &str) -> BackupError {
     ReadError::Unavailable(format!("the checkpoint of shard {shard} on node {node}: {why}")).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_beyond_a_full_listing_is_not_lost() {
+        let listing = |count: usize, durable_from: usize| {
+            CheckpointListing::new((0..count).map(|at| (at as u64, at >= durable_from)).collect())
+        };
+        let beyond = LISTED_MAX as u64;
+        assert_eq!(listing(LISTED_MAX - 1, 0).is_durable(beyond), None);
+        assert_eq!(listing(LISTED_MAX, LISTED_MAX).is_durable(beyond), Some(false));
+        assert_eq!(
+            [0, 1, beyond].map(|number| listing(LISTED_MAX, 1).is_durable(number)),
+            [false, true, true].map(Some)
+        );
+    }
 }

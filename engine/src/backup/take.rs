@@ -1,13 +1,13 @@
 //! The first phase of a backup: takes a snapshot across shards whose views are saved as durable checkpoints, and
 //! records the metadata that a restore needs, such as pins and TTLs.
 
-use super::holders::{CheckpointHolders, unavailable_error};
+use super::holders::{CheckpointHolders, CheckpointListing, unavailable_error};
 use super::manifest::{Format, Manifest, Splitting};
 use super::{BackupError, Reporter, layout};
 use crate::client::Client;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
-use floe_core::op::{HeldView, Op, Outcome, Reply};
+use floe_core::op::{HeldView, Outcome, Reply};
 use floe_core::placement::ClusterFeature;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// The snapshot's timeout is the client's timeout plus this much per shard, which leaves time for a second attempt.
 const TIMEOUT_PER_SHARD_NS: Nanos = 3_000_000;
+/// It is extended by this much for each byte of the shards' ranges, which the list of checkpoints repeats.
+const TIMEOUT_PER_BYTE_NS: Nanos = 500;
 /// How long to keep retrying while a leader with a full disk transfers its leadership. This is short because each
 /// attempt uses space on the other nodes.
 const FULL_DISK_NS: Nanos = 15_000_000_000;
@@ -81,15 +83,13 @@ pub(super) fn take_checkpoints(
 
 fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<HeldView>> {
     let caller = client.caller();
-    let spans = vec![manifest.range.clone().into()];
-    let request = Op::Snapshot { spans, backup: Some(manifest.id) };
-    let deadline = caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS);
-    match block_on(caller.send_with_retries(&request, deadline), deadline)
-        .unwrap_or(Err(Reply::Refused(Refusal::DeadlinePassed)))?
-    {
-        Reply::Snapshot(snapshot) => Ok(snapshot.1),
-        _ => Err(Reply::MISMATCHED),
-    }
+    let bytes: usize = client.shards().iter().map(|(_, range)| range.start.len() + range.end.len()).sum();
+    let deadline =
+        caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS + bytes as u64 * TIMEOUT_PER_BYTE_NS);
+    let request = caller.request_snapshot(vec![manifest.range.clone()], Some(manifest.id), deadline);
+    let (_, checkpoints) =
+        block_on(request, deadline).unwrap_or(Err(Reply::Refused(Refusal::DeadlinePassed)))?;
+    Ok(checkpoints)
 }
 
 /// Diagnoses a snapshot timeout by reading one key from each shard.
@@ -119,12 +119,12 @@ fn await_durable(
 ) -> Result<(), BackupError> {
     reporter.begin("saving the snapshot on the nodes", shards.len());
     holders.begin(shards);
-    let mut listed = BTreeMap::<u64, BTreeMap<u64, bool>>::new();
+    let mut listed = BTreeMap::<u64, CheckpointListing>::new();
     // The list is built on a core, so poll less often when it is long.
     let pause = Duration::from_micros(20_000 + 10 * shards.len() as u64);
     for shard in shards {
         let began = clock::now();
-        while listed.get(&shard.node).and_then(|all| all.get(&shard.number)) != Some(&true) {
+        while listed.get(&shard.node).and_then(|all| all.is_durable(shard.number)) != Some(true) {
             let waited = Duration::from_nanos(clock::now() - began);
             // A short wait is normal, and is not reported.
             if waited >= Duration::from_secs(1) {

@@ -36,9 +36,8 @@ impl Replica {
                 let entry = OwnershipEntry::RaiseVersions(floor).encode();
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
             }
-            LeaderRequest::Ping | LeaderRequest::Renew(_) | LeaderRequest::RaiseVersions(_) => {
-                outbox.reply(id, LeaderReply::Done)
-            }
+            LeaderRequest::Ping if !self.has_transactions() => outbox.reply(id, LeaderReply::Done),
+            LeaderRequest::Renew(_) | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
             LeaderRequest::Size(start, end) => {
                 let (start, end) =
                     self.descriptor.range.clip(&start, &end).ok_or_else(|| self.descriptor.out_of_range())?;

@@ -110,11 +110,12 @@ impl LeaderLocks {
     pub(super) fn is_droppable(&self, now: Nanos) -> bool {
         self.optimistic.is_empty()
             && self.has_no_blockers()
+            && !self.pauses.is_resting()
             && self.decisions.is_empty()
             && now >= self.keep_history_until
     }
 
-    /// When the next pause times out or, if there is none, when the history can be dropped.
+    /// When the pauses next need a turn or, if they do not, when the history can be dropped.
     pub(super) fn deadline(&self, now: Nanos) -> Option<Nanos> {
         self.pauses.deadline().or((self.keep_history_until > now).then_some(self.keep_history_until))
     }
@@ -280,9 +281,10 @@ impl LeaderLocks {
             return None;
         }
 
-        if blocker.is_none() {
-            cx.outbox
-                .reply(id, LeaderReply::ClaimGranted { highest_ticket: cx.outbox.contention.highest_ticket });
+        let highest_ticket = cx.outbox.contention.highest_ticket;
+        match blocker {
+            Some(blocker) => self.pauses.on_writer_blocked(blocker),
+            None => cx.outbox.reply(id, LeaderReply::ClaimGranted { highest_ticket }),
         }
         blocker
     }
@@ -339,6 +341,7 @@ impl LeaderLocks {
             self.remember_ticket(id, payload, position);
             return Ok(true);
         };
+        self.pauses.on_writer_blocked(blocker);
 
         // Only a command whose transaction holds no locks may wait. One with a ticket waits in a `Claim` instead.
         let may_wait = payload.step().is_none_or(ArchivedTransactionStep::may_wait);

@@ -234,18 +234,19 @@ impl Participant {
                 optimistic.release(reader);
                 cx.outbox.reply(id, LeaderReply::Done);
             }
+            LeaderRequest::Ping => pauses.ping(id, cx.outbox),
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
                 // Entries that are already in the log are not paused, so the view must wait until they are applied.
                 let state =
                     PauseState::Settling { id, index: cx.raft.last_mark().index, snapshot, is_for_backup };
-                let pause = Pause { spans, until: cx.now.saturating_add(limit_ns), state };
-                pauses.begin(Token(*term, cx.outbox.next_number()), pause, waiting)?;
+                let pause = Pause::new(cx.now, spans, limit_ns, state);
+                pauses.begin(Token(*term, cx.outbox.next_number()), pause)?;
             }
             LeaderRequest::Resume { pause, keeps_view } => {
                 waiting.free(Blocker::Pause(pause));
                 // A pause that has timed out, or belongs to an earlier term or range epoch, is no longer here.
                 // Writers may have got through, so it is reported as broken.
-                match pauses.end(pause, cx.outbox) {
+                match pauses.end(cx.now, pause, keeps_view, cx.outbox) {
                     Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
                     _ => cx.outbox.reply(id, LeaderReply::Broken { read: None }),
                 }

@@ -7,6 +7,7 @@ mod claims;
 mod decisions;
 mod merges;
 mod mutations;
+mod pauses;
 mod queues;
 mod splits;
 mod staging;
@@ -310,10 +311,7 @@ fn pause_blocks_only_writes_to_its_spans_and_times_out() {
     let Some(LeaderReply::Paused(token)) = leader.replies.pop() else { panic!("no view is taken") };
     let held = leader.submit(put("a", "1"));
     assert!(is_written(leader.call(put("b", "1"))));
-    assert_eq!(
-        [leader.answer(held), leader.call(prepare(1, put_part("a", 1))), leader.request_leader(pause())],
-        [None, LOCKED, LOCKED]
-    );
+    assert_eq!([leader.answer(held), leader.call(prepare(1, put_part("a", 1)))], [None, LOCKED]);
     leader.run_for(SECOND);
     assert!(is_written(leader.answer(held)));
     leader.request_leader(LeaderRequest::Resume { pause: token, keeps_view: true });

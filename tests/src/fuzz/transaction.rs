@@ -100,7 +100,11 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         leader(LeaderRequest::Claim(Claim { ticket, spans, reads: part().checks })),
         TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into()),
         TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }.into()),
-        TransactionRequest::Snapshot { spans: vec![span(), Span::Key(long())], backup: Some(7) },
+        TransactionRequest::Snapshot {
+            accepts_list: false,
+            spans: vec![span(), Span::Key(long())],
+            backup: Some(7),
+        },
         TransactionRequest::Holder(1, HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
         leader(LeaderRequest::Read { reader: 5, lock: Some(lock), span: span(), limit: 9, reverse: true }),
         leader(LeaderRequest::Pause { spans: vec![span()], limit_ns: 9, snapshot: 7, is_for_backup: true }),

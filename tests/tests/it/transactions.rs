@@ -6,6 +6,7 @@ mod costs;
 mod kills;
 mod large_calls;
 mod layers;
+mod long_shard_lists;
 mod mutations;
 mod outcomes;
 mod read_calls;

@@ -147,7 +147,7 @@ mod tests {
             commit(&[put(1)], None),
             commit(&[put(1)], Some(QueueEntry { ticket: TICKET, has_joined: true })),
             commit(&range_deletes(256), None),
-            Op::Snapshot { spans: Vec::new(), backup: None },
+            Op::Snapshot { spans: Vec::new(), backup: None, accepts_list: true },
             read_many(2),
             to_leader(LeaderRequest::Ping),
             to_leader(LeaderRequest::Release { reader: 1 }),

@@ -48,7 +48,9 @@ impl Message {
                 transaction(TransactionRequest::TransactQueued(QueuedTransact(transact, queue_entry).into()))
             }
             Op::Transact(transact, None) => transaction(TransactionRequest::Transact(transact)),
-            Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
+            Op::Snapshot { spans, backup, accepts_list } => {
+                transaction(TransactionRequest::Snapshot { accepts_list, spans, backup })
+            }
             Op::Holder(node, request) => transaction(TransactionRequest::Holder(node.0, request)),
             Op::Meta(request) => {
                 let request = ControlRequest::Meta((*request).clone());

@@ -32,8 +32,8 @@ pub enum TransactionRequest {
     /// Commits a batch, with the receiving node as the coordinator.
     Transact(#[rkyv(with = Unshare)] Arc<Transact>),
     /// Takes a snapshot across shards, coordinated by the receiving node. With a backup's id, its views are saved
-    /// as checkpoints.
-    Snapshot { spans: Vec<Span>, backup: Option<u128> },
+    /// as checkpoints. Release 0.6 has zeroed padding in place of `accepts_list`, so it neither sets nor reads it.
+    Snapshot { accepts_list: bool, spans: Vec<Span>, backup: Option<u128> },
     /// A request to a shard's leader, with the shard's id and range epoch.
     Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
     /// A request about the views that this node holds.
@@ -56,7 +56,7 @@ pub enum TransactionReply {
     Leader(LeaderReply),
     /// The reply to a `Resume`, if the shard's writes stayed paused throughout.
     View(HeldView),
-    /// A snapshot's id, and its views in order of their keys.
+    /// A snapshot's id, and its views in order of their keys or the address of their list.
     Snapshot(u128, Vec<HeldView>),
     /// The number of each checkpoint, and whether it is durable.
     Checkpoints(Vec<(u64, bool)>),
@@ -136,7 +136,9 @@ impl From<TransactionRequest> for Op {
         match request {
             TransactionRequest::Transact(transact) => Self::Transact(transact, None),
             TransactionRequest::TransactQueued(both) => Self::Transact(both.0, Some(both.1)),
-            TransactionRequest::Snapshot { spans, backup } => Self::Snapshot { spans, backup },
+            TransactionRequest::Snapshot { accepts_list, spans, backup } => {
+                Self::Snapshot { spans, backup, accepts_list }
+            }
             TransactionRequest::Leader((shard, range_epoch), request) => {
                 Self::Leader(Route { shard: ShardId(shard), range_epoch }, request)
             }
@@ -263,5 +265,33 @@ impl TransactionMessage {
             let count = messages.as_slice().iter().position(is_last).map_or(messages.len(), |at| at + 1);
             (count > 0).then(|| ControlMessage::Transactions(messages.by_ref().take(count).collect()))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rkyv::rancor::Error;
+
+    /// The first variants of [`TransactionRequest`], which determine its size, as release 0.6 has them.
+    #[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
+    enum ReleasedRequest {
+        Transact(#[rkyv(with = Unshare)] Arc<Transact>),
+        Snapshot { spans: Vec<Span>, backup: Option<u128> },
+        Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
+        Holder(u64, HolderRequest),
+    }
+
+    #[test]
+    fn flag_of_a_snapshot_request_takes_the_place_of_padding() {
+        let spans = vec![Span::Range("a".into(), "z".into())];
+        let released = ReleasedRequest::Snapshot { spans: spans.clone(), backup: Some(7) };
+        let encode = |accepts_list| {
+            let request =
+                TransactionRequest::Snapshot { accepts_list, spans: spans.clone(), backup: Some(7) };
+            rkyv::to_bytes::<Error>(&request).unwrap()
+        };
+        assert_eq!(encode(false)[..], rkyv::to_bytes::<Error>(&released).unwrap()[..]);
+        assert_eq!(rkyv::from_bytes::<ReleasedRequest, Error>(&encode(true)).unwrap(), released);
     }
 }

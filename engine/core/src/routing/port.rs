@@ -6,7 +6,9 @@ use super::slot::Wait;
 use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
-use floe_shard::{BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, Versioned, ViewId};
+use floe_shard::{
+    BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, StateView, Versioned, ViewId,
+};
 use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
@@ -42,6 +44,12 @@ pub trait Port: Send + Sync {
 
     /// Reads a key from a snapshot's view, if this process holds it and that needs no waiting.
     fn get_from_snapshot(&self, _view: ViewId, _key: &[u8]) -> Option<Option<Versioned>> {
+        None
+    }
+
+    /// Holds a view on this node as a snapshot of its own, until that is released or expires. Returns `None` if the
+    /// node has too many snapshots, or if the port does not belong to a node.
+    fn hold_view(&self, _snapshot: u128, _state: StateView) -> Option<ViewId> {
         None
     }
 

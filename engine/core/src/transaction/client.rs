@@ -34,6 +34,7 @@ mod retry;
 mod scan;
 mod snapshot_cache;
 mod snapshot_reads;
+mod snapshot_request;
 mod views;
 mod write_set;
 mod writes;

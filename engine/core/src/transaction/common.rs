@@ -1,13 +1,22 @@
-//! Helpers that both clients and coordinators use: for the ranges and views of a snapshot, and for stamping a command.
+//! Helpers that both clients and coordinators use: for the ranges and views of a snapshot, for waiting, and for
+//! stamping a command.
 
-use crate::op::{HeldView, HolderRequest, Op};
-use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
+use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use bytes::Bytes;
-use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Stamp};
+use floe_raft::Nanos;
+use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Refusal, Stamp};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
 
 /// The maximum number of ranges in one snapshot.
 pub(super) const RANGES_MAX: usize = 256;
+/// The maximum number of checkpoints that one request drops, so that it fits in a frame.
+const DROPPED_MAX: usize = 1 << 17;
+/// A timer cannot be cancelled, so a waiting call sets short ones until its deadline.
+const TIMER_NS_MAX: Nanos = 250 * MS;
 
 /// Why the ranges of a snapshot are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,12 +60,14 @@ pub(super) fn normalized(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, RangesE
 /// Tells the nodes to release views, without waiting. If a request is lost, the views expire.
 pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
     for (node, numbers) in by_node(views) {
-        let request = if are_checkpoints {
-            HolderRequest::DropCheckpoints(snapshot, Some(numbers))
+        let send = |request| drop(port.send(Op::Holder(node, request), port.now() + BACKGROUND_TIMEOUT_NS));
+        if are_checkpoints {
+            for numbers in numbers.chunks(DROPPED_MAX) {
+                send(HolderRequest::DropCheckpoints(snapshot, Some(numbers.to_vec())));
+            }
         } else {
-            HolderRequest::Release(snapshot)
-        };
-        port.send(Op::Holder(node, request), port.now() + BACKGROUND_TIMEOUT_NS);
+            send(HolderRequest::Release(snapshot));
+        }
     }
 }
 
@@ -67,6 +78,33 @@ pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
         by_node.entry(NodeId(view.node)).or_default().push(view.number);
     }
     by_node
+}
+
+/// Waits for a future, or fails at the deadline.
+pub(super) async fn wait_until<T>(
+    port: &dyn Port,
+    deadline: Nanos,
+    future: impl Future<Output = T>,
+) -> Outcome<T> {
+    let mut future = pin!(future);
+    let mut timer = None;
+    poll_fn(|context| {
+        if let Poll::Ready(output) = future.as_mut().poll(context) {
+            return Poll::Ready(Ok(output));
+        }
+        loop {
+            let left_ns = deadline.saturating_sub(port.now());
+            if left_ns == 0 {
+                return Poll::Ready(Err(Reply::Refused(Refusal::DeadlinePassed)));
+            }
+            match Pin::new(timer.get_or_insert_with(|| port.sleep(left_ns.min(TIMER_NS_MAX)))).poll(context) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Reply::Done) => timer = None,
+                Poll::Ready(failure) => return Poll::Ready(Err(failure)),
+            }
+        }
+    })
+    .await
 }
 
 /// Adds an exactly-once stamp to a plain command.

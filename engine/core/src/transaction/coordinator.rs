@@ -14,17 +14,22 @@
 //! | `attempt`, `staging` | the commit protocols, in one round and in two; the choice between them |
 //! | `claims`, `resolver` | queues a rejected commit; resolves prepared parts |
 //! | `silent_shards` | remembers which shard a stuck recovery waits for |
-//! | `snapshot`, `snapshot_batcher` | takes a snapshot by pausing writers, once for all waiting callers |
+//! | `snapshot`, `snapshot_batcher` | serves a snapshot request; combines the waiting callers into rounds |
+//! | `snapshot_round`, `pause_timeouts` | pauses writers and takes views; decides how long that may take |
+//! | `windowed_sender` | sends a round's requests to many leaders |
 
 mod attempt;
 mod claims;
+mod pause_timeouts;
 mod plan;
 mod resolver;
 mod service;
 mod silent_shards;
 mod snapshot;
 mod snapshot_batcher;
+mod snapshot_round;
 mod staging;
+mod windowed_sender;
 
 pub use service::Service;
 
@@ -32,7 +37,7 @@ use self::attempt::Attempt;
 use self::claims::CommitClaims;
 use self::plan::CommitPlan;
 use self::resolver::Resolver;
-use self::snapshot_batcher::SnapshotBatcher;
+use self::snapshot::{SnapshotCoordinator, SnapshotRequest};
 use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
 use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
@@ -70,7 +75,7 @@ pub struct Coordinator {
     commits: AtomicUsize,
     staging: StagingPolicy,
     pub resolver: Arc<Resolver>,
-    snapshot_batcher: Arc<SnapshotBatcher>,
+    snapshots: SnapshotCoordinator,
     /// The first core's metrics, which count for the whole node.
     metrics: Arc<CoreMetrics>,
 }
@@ -92,7 +97,7 @@ impl Coordinator {
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
         let resolver = Resolver::new(port.clone());
-        let snapshot_batcher = SnapshotBatcher::new(port.clone());
+        let snapshots = SnapshotCoordinator::new(port.clone());
         Arc::new(Self {
             port,
             directory_id,
@@ -103,7 +108,7 @@ impl Coordinator {
             commits: AtomicUsize::new(0),
             staging: StagingPolicy::default(),
             resolver,
-            snapshot_batcher,
+            snapshots,
             metrics,
         })
     }
@@ -158,10 +163,10 @@ impl Coordinator {
                 self.count_in_metrics(&result);
                 result
             }
-            Op::Snapshot { spans, backup } => {
-                let may_share = self.has(ClusterFeature::ExtendedTransactions) && backup.is_none();
-                let batcher = may_share.then_some(&self.snapshot_batcher);
-                Box::pin(snapshot::take(&*self.port, batcher, spans, backup, deadline)).await
+            Op::Snapshot { spans, backup, accepts_list } => {
+                let may_share = self.has(ClusterFeature::ExtendedTransactions);
+                let request = SnapshotRequest { spans, backup, accepts_list, may_share };
+                Box::pin(self.snapshots.take(request, deadline)).await
             }
             request => self.port.send(request, deadline).await.outcome(),
         };

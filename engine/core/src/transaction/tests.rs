@@ -2,6 +2,7 @@
 
 mod busy_nodes;
 mod long_transactions;
+mod long_view_lists;
 mod model_cluster;
 mod read_calls;
 mod shared_snapshots;

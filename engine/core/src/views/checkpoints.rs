@@ -19,6 +19,9 @@ const RUNNING_NS: Nanos = MINUTE;
 /// Checkpoints that have been unused for this long are dropped.
 const UNUSED_NS_MAX: Nanos = 60 * MINUTE;
 
+/// The maximum number of checkpoints in a response, which must fit in a frame.
+pub const LISTED_MAX: usize = 1 << 18;
+
 /// The time of the last use is saved at most this often.
 const SAVE_USE_NS: Nanos = 1_000_000_000;
 
@@ -115,13 +118,17 @@ impl Checkpoints {
     }
 
     /// Lists the backup's checkpoints, each with whether it is durable. This counts as a use.
+    ///
+    /// Those that are not durable come first, so a list that is cut at [`LISTED_MAX`] still shows whether all are.
     pub(crate) fn list(&self, now: Nanos, backup: u128) -> Vec<(u64, bool)> {
         let mut list = self.0.lock();
         if list.backup != backup {
             return Vec::new();
         }
         list.on_used(now);
-        list.states.iter().map(|(number, state)| (*number, state.is_some())).collect()
+        let all = list.states.iter().map(|(number, state)| (*number, state.is_some()));
+        let saving = all.clone().filter(|(_, is_durable)| !is_durable);
+        saving.chain(all.filter(|(_, is_durable)| *is_durable)).take(LISTED_MAX).collect()
     }
 
     /// A summary for operators. This does not count as a use.

@@ -134,6 +134,12 @@ impl HeldViews {
         self.snapshots.lock().hold(now, snapshot, number, shard, state, footprint).then_some(number)
     }
 
+    /// Holds a view that does not belong to a shard, as a snapshot of its own.
+    pub fn hold_alone(&self, now: Nanos, snapshot: u128, state: StateView) -> Option<ViewId> {
+        let number = self.hold_for_snapshot(now, snapshot, ShardId::META, state, Footprint::default())?;
+        Some(ViewId { node: self.node, number })
+    }
+
     /// Serves a request about the views that this node holds.
     pub fn serve(&self, now: Nanos, request: HolderRequest) -> Reply {
         match request {

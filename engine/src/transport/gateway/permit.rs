@@ -105,7 +105,7 @@ impl Permit {
                 return self.check_write(*shard, command, table, gateway.commands_are_batches);
             }
             Op::Transact(transact, _) => self.check_batch_across(&transact.batch),
-            Op::Snapshot { spans, backup: None } => {
+            Op::Snapshot { spans, backup: None, .. } => {
                 spans.iter().try_for_each(|span| self.check_span(Right::Read, span))
             }
             Op::Leader(_, request) => match &**request {

@@ -16,7 +16,7 @@ use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::{Refusal, RequestId};
+use floe_shard::{Refusal, RequestId, StateView, ViewId};
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -164,6 +164,10 @@ impl Port for ExplorerPort {
 
     fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
         self.cells.get_dated(key, || self.now())
+    }
+
+    fn hold_view(&self, snapshot: u128, state: StateView) -> Option<ViewId> {
+        self.cells.views.hold_alone(self.now(), snapshot, state)
     }
 
     fn send(&self, op: Op, deadline: Nanos) -> Wait {

@@ -12,6 +12,7 @@
 //! | `buffering.rs` | transactions that read their own writes, and undo some |
 //! | `rare.rs` | transactions on snapshots, batches with mutations, and thousands of range deletes |
 //! | `snapshot_calls.rs` | `read`, `snapshot_all`, and transactions that read a snapshot and write |
+//! | `snapshot_load.rs` | many such calls at once, none of which may time out in a healthy cluster |
 //! | `backups.rs` | a backup's checkpoints, which must outlast restarts |
 //! | `races.rs` | interleavings that each target one rule |
 //! | `unlocked_reads.rs` | such interleavings for rows that are old enough to be read from views |
@@ -32,12 +33,14 @@ pub(crate) mod queue;
 mod races;
 pub(crate) mod rare;
 pub(crate) mod snapshot_calls;
+mod snapshot_load;
 mod staging;
 pub(crate) mod unlocked_reads;
 pub(crate) mod workload;
 
 pub(crate) use self::client_port::{Checkers, ClientPort, ClientState};
 use self::port::{Job, SimPort, TransactionHarness};
+use self::snapshot_load::SnapshotLoad;
 use crate::checker::Violation;
 use crate::cluster::Cluster;
 use crate::plan::RunPlan;
@@ -428,6 +431,7 @@ impl Cluster {
         self.require_no_locks()?;
         self.spawn_operation(|port| calls::contend_for_two_keys(port), |_| {});
         self.require_no_locks()?;
+        self.require_timely_snapshots(SnapshotLoad::AFTER_HEALING)?;
         if self.world.plan.is_combined && !self.world.disaster_phase.has_begun {
             // A snapshot whose release was lost would share the budget, which then ends the larger of the two.
             self.run_until(2 * HELD_NS_MAX, |cluster| !holds_snapshots(&cluster.world))?;

@@ -3,7 +3,7 @@
 use super::{beside_transfers, cluster, total};
 use crate::api::clients;
 use crate::fixture::{GUARD, await_that, block_on, eventually, side_by_side};
-use floe::{Bytes, Client, KeyRange, NodeId, ReadError, ScanOptions};
+use floe::{BusyReason, Bytes, Client, KeyRange, NodeId, ReadError, ScanOptions};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -108,6 +108,30 @@ fn more_calls_than_a_node_has_snapshots_do_not_exhaust_them() {
         }
         cluster.client(1).snapshot_blocking(&[KeyRange::all()]).unwrap();
     }
+}
+
+/// Callers of `snapshot` share only their round, so each counts against the node's 4,096.
+#[test]
+fn concurrent_snapshots_fill_a_node_before_any_is_rejected() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    let ranges = [KeyRange::all()];
+    drop(client.snapshot_blocking(&ranges).unwrap());
+    let mut calls = Vec::from_iter((0..5_000).map(|_| Box::pin(client.snapshot(&ranges))));
+    let mut results = Vec::new();
+    calls.retain_mut(|call| match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => {
+            results.push(result);
+            false
+        }
+        Poll::Pending => true,
+    });
+    results.extend(calls.into_iter().map(block_on));
+
+    let failures = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
+    assert!(failures.iter().all(|error| **error == ReadError::Busy(BusyReason::Views)), "{failures:?}");
+    // The common snapshots of the rounds in progress take some places temporarily.
+    assert!((5_000 - 4_096..5_000 - 4_000).contains(&failures.len()), "{} calls fail", failures.len());
 }
 
 #[test]

@@ -2,9 +2,11 @@
 
 use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
 use floe::remote::Connector;
-use floe::{Consistency, ReadError, RecoveryOptions, WriteBatch, WriteError};
+use floe::{Consistency, KeyRange, ReadError, RecoveryOptions, WriteBatch, WriteError};
 use std::assert_matches;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
 use std::time::Duration;
 
 /// Starts two nodes with one shard each. Node 1 has the key `a`, and node 2 the key `F0`.
@@ -90,7 +92,7 @@ fn with_abandoned_commit(dir: &Path) -> Processes {
         assert_eq!(client.get_blocking("a"), Ok(None));
         cluster[2].signal("STOP");
         let _commit = client.write_across(&staged_batch());
-        std::thread::sleep(Duration::from_millis(500));
+        thread::sleep(Duration::from_millis(500));
         cluster[1].kill();
         cluster[1].start();
         let client = client_at(&cluster[1].address);
@@ -112,6 +114,29 @@ fn status_names_shard_that_blocks_abandoned_staged_commit() {
     });
     cluster[2].signal("CONT");
     assert_eq!(client_at(&cluster[1].address).get_blocking("a"), Ok(None));
+}
+
+#[test]
+fn snapshots_of_a_stuck_key_or_a_stopped_shard_do_not_fail_the_others_in_their_rounds() {
+    let dir = temp_dir();
+    let cluster = with_abandoned_commit(dir.path());
+    let client = client_at(&cluster[1].address);
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        for prefix in [b"a", b"\xF0"] {
+            let impatient = client.with_timeout(Duration::from_millis(100));
+            let is_over = &is_over;
+            scope.spawn(move || {
+                while !is_over.load(Relaxed) {
+                    assert!(impatient.snapshot_blocking(&[KeyRange::prefix(prefix[..].into())]).is_err());
+                }
+            });
+        }
+        let healthy =
+            (0..200).try_for_each(|_| client.snapshot_blocking(&[KeyRange::prefix("b".into())]).map(drop));
+        is_over.store(true, Relaxed);
+        healthy.unwrap();
+    });
 }
 
 #[test]

@@ -4,8 +4,8 @@
 //! how long, but the pause lies within its request. So after a request it rests nine times as long as that took,
 //! which leaves the writers at least nine tenths of the time. A call that comes after the rest does not wait at all.
 //!
-//! The node that coordinates a snapshot has a shorter rest of its own (`snapshot_batcher.rs`), which bounds the pauses
-//! of all its clients together.
+//! Each shard's leader has a shorter rest of its own (`pauses.rs` in `floe-shard`), which bounds the pauses of all
+//! clients together.
 
 use super::Views;
 use crate::routing::port::{MS, Port};
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 const REST_PER_REQUEST: u64 = 9;
 /// A request that takes very long has usually waited for a leader or a lock, without pausing anybody. If it has paused
-/// that many shards instead, the node's own rest still applies.
+/// that many shards instead, the leaders' own rest still applies.
 const REST_NS_MAX: Nanos = 250 * MS;
 
 #[derive(Default)]

@@ -19,15 +19,15 @@ use super::pacer::SnapshotPacer;
 use super::{Caller, Views};
 use crate::error::{ReadError, read_failure};
 use crate::op::Reply;
-use crate::routing::port::{MS, Port};
 use crate::routing::task::{Promise, spawn};
+use crate::transaction::common::wait_until;
 use crate::views::held_views::HELD_NS_MAX;
 use crate::views::snapshots::SNAPSHOTS_MAX;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::{BusyReason, KeyRange};
 use parking_lot::Mutex;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 
@@ -38,8 +38,6 @@ const IDLE_NS_MAX: Nanos = HELD_NS_MAX;
 const WAIT_PER_SNAPSHOT_NS: Nanos = 100_000;
 /// With this many snapshots in use, a call that needs another is rejected. That leaves room for a node's other clients.
 const IN_USE_MAX: usize = SNAPSHOTS_MAX / 4;
-/// A timer cannot be cancelled, so a waiting call sets short ones until its deadline.
-const TIMER_NS_MAX: Nanos = 250 * MS;
 
 type Response = Arc<Promise<Result<Arc<Views>, ReadError>>>;
 
@@ -123,7 +121,7 @@ impl Caller {
             if wait_until(&*self.port, halfway, response.wait()).await.is_err() {
                 cache.end_rest_before(&response);
             }
-            match wait_until(&*self.port, deadline, response.wait()).await? {
+            match wait_until(&*self.port, deadline, response.wait()).await.map_err(read_failure)? {
                 // The request was sent for calls with an earlier deadline.
                 Err(ReadError::TimedOut) if self.port.now() < deadline => {}
                 result => return result.clone(),
@@ -242,33 +240,6 @@ async fn wait_for_either(first: impl Future, second: impl Future) {
     poll_fn(|context| {
         let is_ready = first.as_mut().poll(context).is_ready() || second.as_mut().poll(context).is_ready();
         if is_ready { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await
-}
-
-/// Waits for a future, or fails at the deadline.
-async fn wait_until<T>(
-    port: &dyn Port,
-    deadline: Nanos,
-    future: impl Future<Output = T>,
-) -> Result<T, ReadError> {
-    let mut future = pin!(future);
-    let mut timer = None;
-    poll_fn(|context| {
-        if let Poll::Ready(output) = future.as_mut().poll(context) {
-            return Poll::Ready(Ok(output));
-        }
-        loop {
-            let left_ns = deadline.saturating_sub(port.now());
-            if left_ns == 0 {
-                return Poll::Ready(Err(ReadError::TimedOut));
-            }
-            match Pin::new(timer.get_or_insert_with(|| port.sleep(left_ns.min(TIMER_NS_MAX)))).poll(context) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Reply::Done) => timer = None,
-                Poll::Ready(failure) => return Poll::Ready(Err(read_failure(failure))),
-            }
-        }
     })
     .await
 }

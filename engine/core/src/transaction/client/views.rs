@@ -9,6 +9,7 @@
 //! gets, many such requests are in flight, so they share frames and system calls.
 
 use super::Caller;
+use super::snapshot_request::RENEW_NS;
 use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
@@ -18,7 +19,6 @@ use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn};
 use crate::transaction::common::{by_node, normalized, release_views};
 use crate::views::PAGE_BYTES_MAX;
-use crate::views::held_views::HELD_NS_MAX;
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, SmallBytes, Span};
@@ -33,8 +33,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
-/// The renewal interval. It is short enough that several renewals in a row may be lost.
-const RENEW_NS: Nanos = HELD_NS_MAX / 6;
 /// The number of gets that a call has in flight before it knows the size of its values, and afterwards.
 const FIRST_GETS_MAX: usize = 64;
 const GETS_MAX: usize = 256;
@@ -77,11 +75,7 @@ impl Caller {
 
     async fn take_snapshot(self, spans: Vec<KeyRange>, deadline: Nanos) -> Result<Arc<Views>, ReadError> {
         let ranges = normalized(spans.clone()).map_err(|error| ReadError::Refused(error.to_string()))?;
-        let request = Op::Snapshot { spans: spans.into_iter().map(Span::from).collect(), backup: None };
-        let (id, held) = match self.send_with_retries(&request, deadline).await {
-            Ok(Reply::Snapshot(snapshot)) => *snapshot,
-            other => return Err(read_failure(other.err().unwrap_or(Reply::MISMATCHED))),
-        };
+        let (id, held) = self.request_snapshot(spans, None, deadline).await.map_err(read_failure)?;
         let views = Views::new(ranges, held, Some((id, self.port)));
         spawn(renew(Arc::downgrade(&views)));
         Ok(views)

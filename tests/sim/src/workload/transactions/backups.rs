@@ -26,9 +26,10 @@ impl Backup {
         port.checkers().backups += 1;
         let id = port.checkers().backups;
         let since = port.moment();
-        let request = Op::Snapshot { spans: vec![KeyRange::all().into()], backup: Some(id) };
-        let Reply::Snapshot(snapshot) = port.send(request, port.now() + SEC).await else { return None };
-        Some(Self { port, id, since, views: snapshot.1 })
+        let deadline = port.now() + SEC;
+        let (_, views) =
+            port.caller().request_snapshot(vec![KeyRange::all()], Some(id), deadline).await.ok()?;
+        Some(Self { port, id, since, views })
     }
 
     async fn send_to_holder(&self, node: NodeId, request: HolderRequest) -> Reply {

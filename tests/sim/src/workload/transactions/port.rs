@@ -30,7 +30,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
 use floe_shard::transaction::{RecoveryKind, STEP_VERSION, TransactionRecovery, TransactionStep};
-use floe_shard::{CommandHead, LeaderRequest, Refusal, Route, UnknownReason};
+use floe_shard::{CommandHead, LeaderRequest, Refusal, Route, StateView, UnknownReason, ViewId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -350,6 +350,11 @@ impl Port for SimPort {
         // A real client shares its node's clock. Here that one drifts against the port's, by less than 2 %.
         let age_ns = local.saturating_sub(found.unchanged_since) / 50 * 49;
         Some(DatedRow { unchanged_since: self.now().saturating_sub(age_ns), ..found })
+    }
+
+    fn hold_view(&self, snapshot: u128, state: StateView) -> Option<ViewId> {
+        let (_, local) = self.harness.lock().node_times[self.node]?;
+        self.cells.views.hold_alone(local, snapshot, state)
     }
 
     fn send(&self, mut request: Op, deadline: Nanos) -> Wait {

@@ -400,7 +400,7 @@ impl dyn ClientPort {
     async fn snapshot_for(&self, range: KeyRange, renewals: u32) -> usize {
         let span = Span::from(range);
         let since = self.moment();
-        let request = Op::Snapshot { spans: vec![span.clone()], backup: None };
+        let request = Op::Snapshot { spans: vec![span.clone()], backup: None, accepts_list: false };
         let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
             return 0;
         };

@@ -1,14 +1,15 @@
 //! Deliberately wrong code for the planted bugs, which test that the simulator's checkers detect them.
 
-use super::{SnapshotBatcher, Waiter};
+use super::{Batch, Patience, SnapshotBatcher};
 
 impl SnapshotBatcher {
     /// Gives a finished snapshot also to a caller that arrived while it was being taken.
-    pub(super) fn add_late_waiter(&self, waiters: &mut Vec<Waiter>) {
-        if let Some(queue) = &mut *self.waiters.lock()
-            && let Some(late) = queue.pop_front_if(|late| late.shards == waiters[0].shards)
+    pub(super) fn add_late_waiter(&self, batch: &mut Batch, patience: Patience) {
+        if let Some(queue) = &mut *self.queues[patience.level()].lock()
+            && let Some(late) = queue.pop_front_if(|late| batch.positions.contains_key(&late.wanted))
         {
-            waiters.push(late);
+            batch.slots[batch.positions[&late.wanted]].push(late.slot);
+            batch.callers += 1;
         }
     }
 }
