@@ -156,7 +156,11 @@ impl Shared {
     fn discard_if_abandoned(&self) {
         // This orders a thread's result against the flag, so that either that thread or the core discards it.
         fence(SeqCst);
-        while self.is_abandoned.load(SeqCst) && self.done.pop().is_some() {}
+        if self.is_abandoned.load(SeqCst) {
+            while let Some(completed) = self.done.pop() {
+                drop(completed);
+            }
+        }
     }
 }
 

@@ -52,7 +52,11 @@ fn command_that_needs_many_blocks_is_left_to_a_job() {
     assert_eq!(apply(&mut store, 5, &two_rows), (CommandResult::Written, true));
     assert_eq!(store.blocks_read(), 1, "the core reads nothing after the job");
 
-    let long_row = payload(WriteBatch::new().if_version("long", 4).put("x", ""));
-    assert_eq!(apply(&mut store, 6, &long_row), (CommandResult::Written, false));
-    assert_eq!(store.blocks_read(), 1 + 3, "a long value counts as several blocks");
+    let long_version = payload(WriteBatch::new().if_version("long", 4).put("x", ""));
+    assert_eq!(apply(&mut store, 6, &long_version), (CommandResult::Written, false));
+    assert_eq!(store.blocks_read(), 1 + 1, "a condition on a version does not read the value");
+
+    let long_value = payload(WriteBatch::new().if_equals("long", "v".repeat(10_000)).put("x", ""));
+    assert_eq!(apply(&mut store, 7, &long_value), (CommandResult::Written, false));
+    assert_eq!(store.blocks_read(), 2 + 3, "a long value counts as several blocks");
 }

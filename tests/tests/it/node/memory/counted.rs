@@ -53,8 +53,7 @@ impl CountedCluster {
     pub fn restart(&mut self, at: usize) {
         self.kill(at);
         let node = (at + 1).to_string();
-        let program = std::env::var("COUNTED_NODE").unwrap_or(env!("CARGO_BIN_EXE_counted-node").into());
-        let mut process = Command::new(program)
+        let mut process = Command::new(env!("CARGO_BIN_EXE_counted-node"))
             .arg(self.dir.path().join(&node))
             .args([node, self.addresses.join(",")])
             .args(&self.settings)
@@ -78,6 +77,11 @@ impl CountedCluster {
     /// Checks that no running node has exceeded its memory since the last check.
     #[track_caller]
     pub fn check_peaks(&mut self, during: &str) {
+        self.check_peaks_below(MEMORY_MIB, during);
+    }
+
+    #[track_caller]
+    pub fn check_peaks_below(&mut self, limit_mib: usize, during: &str) {
         let mut peaks_mib = Vec::new();
         for node in self.nodes.iter_mut().flatten() {
             _ = writeln!(node.process.stdin.as_mut().unwrap());
@@ -88,7 +92,7 @@ impl CountedCluster {
         }
         println!("{during}: {peaks_mib:?} MiB");
         assert!(
-            std::env::var_os("ONLY_PRINT").is_some() || peaks_mib.iter().all(|&mib| mib < MEMORY_MIB),
+            peaks_mib.iter().all(|&mib| mib < limit_mib),
             "the peaks during {during} are {peaks_mib:?} MiB"
         );
     }
