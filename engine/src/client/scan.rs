@@ -12,7 +12,7 @@ use bytes::Bytes;
 use floe_core::bounds::successor;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Reply};
-use floe_core::routing::port::{Backoff, NO_ROOM};
+use floe_core::routing::port::{NO_ROOM, NoRoomBackoff};
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::{block_on, yield_now};
 use floe_core::transaction::Views;
@@ -175,11 +175,11 @@ impl Pages {
     /// Fetches the next page. A snapshot's page is requested again while its node has no room for the response.
     async fn fetch_page(&mut self, wait_mode: WaitMode) -> Result<Reply, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
-        let mut backoff = Backoff::default();
+        let mut backoff = NoRoomBackoff::default();
         loop {
             let answer = self.fetch_page_once(wait_mode, deadline).await?;
             if self.snapshot.is_none() || answer != NO_ROOM {
-                return Ok(answer);
+                return Ok(backoff.explain(answer));
             }
             let port = self.client.caller().port;
             let pause = backoff.wait(&*port, deadline);

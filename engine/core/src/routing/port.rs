@@ -7,7 +7,8 @@ use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
 use floe_shard::{
-    BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, StateView, Versioned, ViewId,
+    BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, StateView, UnknownReason, Versioned,
+    ViewId,
 };
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -109,12 +110,12 @@ impl dyn Port + '_ {
         deadline: Nanos,
         resend: impl Fn() -> Wait,
     ) -> Reply {
-        let mut backoff = Backoff::default();
+        let mut backoff = NoRoomBackoff::default();
         let mut reply = sent.await;
         while reply == NO_ROOM && backoff.wait(self, deadline).await.is_ok() {
             reply = resend().await;
         }
-        reply
+        backoff.explain(reply)
     }
 
     /// Calls `send` with the shard at `position`, and retries with backoff until the request reaches that shard's
@@ -169,9 +170,6 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// A pause is limited to half of the time until the deadline, but that limit is never lower than this.
-    const SHORT_NS: Nanos = 32 * MS;
-
     /// The schedule for conflicts on leaders that do not queue transactions. The long pauses at the start thin out
     /// the contenders. The short ones after that give a transaction that has lost repeatedly a better chance.
     pub(crate) fn for_conflicts() -> Self {
@@ -187,13 +185,55 @@ impl Backoff {
     /// The pause would reach the deadline.
     pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Outcome<()> {
         let longest = self.longest_ms[self.tries % self.longest_ms.len()] * MS;
-        let random = port.random();
-        let half_of_remaining = deadline.saturating_sub(port.now()) / 2;
-        let pause = random % longest.min(half_of_remaining.max(Self::SHORT_NS));
         self.tries += 1;
-        if port.now() + pause >= deadline {
-            return Err(Reply::Refused(Refusal::DeadlinePassed));
-        }
-        port.sleep(pause).await.outcome().map(drop)
+        sleep_up_to(port, longest, deadline).await
     }
+}
+
+/// Backoff for a read that was rejected with [`NO_ROOM`].
+///
+/// A node learns the size of a response only by reading its rows. If many callers retried every few milliseconds, it
+/// would spend its time on responses that it then drops. A pause may therefore last as long as the call has been
+/// rejected so far, so the retries thin out until the node can send what it reads.
+#[derive(Default)]
+pub struct NoRoomBackoff {
+    first_rejected_at: Option<Nanos>,
+}
+
+impl NoRoomBackoff {
+    /// Sleeps for the next pause.
+    ///
+    /// # Errors
+    /// Returns [`NO_ROOM`] if the pause would reach the deadline.
+    pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Outcome<()> {
+        let now = port.now();
+        let rejected_ns = now - *self.first_rejected_at.get_or_insert(now);
+        sleep_up_to(port, MS + rejected_ns, deadline).await.map_err(|failure| self.explain(failure))
+    }
+
+    /// Replaces a timeout by the rejection that has used up the call's time, if there was one.
+    pub fn explain(&self, reply: Reply) -> Reply {
+        match reply {
+            Reply::Refused(Refusal::DeadlinePassed) | Reply::Unknown(UnknownReason::DeadlinePassed)
+                if self.first_rejected_at.is_some() =>
+            {
+                NO_ROOM
+            }
+            reply => reply,
+        }
+    }
+}
+
+/// Sleeps for a random time below `longest_ns`. Fails if that would reach the deadline.
+async fn sleep_up_to(port: &dyn Port, longest_ns: Nanos, deadline: Nanos) -> Outcome<()> {
+    /// A pause is limited to half of the time until the deadline, but that limit is never lower than this.
+    const SHORT_NS: Nanos = 32 * MS;
+
+    let random = port.random();
+    let half_of_remaining = deadline.saturating_sub(port.now()) / 2;
+    let pause = random % longest_ns.min(half_of_remaining.max(SHORT_NS));
+    if port.now() + pause >= deadline {
+        return Err(Reply::Refused(Refusal::DeadlinePassed));
+    }
+    port.sleep(pause).await.outcome().map(drop)
 }

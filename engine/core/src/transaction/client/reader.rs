@@ -29,7 +29,7 @@ use super::read_validator::{LockId, ReadValidator, UNLOCKED};
 use super::reread::reread;
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
-use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow, NO_ROOM};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow, NO_ROOM, NoRoomBackoff};
 use crate::routing::routing_table::Position;
 use crate::routing::shared_future::SharedFuture;
 use crate::routing::slot::Wait;
@@ -249,6 +249,7 @@ impl Reader {
         let port = &*self.caller.port;
         let deadline = self.extended(deadline);
         let mut backoff = Backoff::default();
+        let mut no_room_backoff = NoRoomBackoff::default();
         // A request reads either several keys or one range.
         let mut keys_max = if let Some((Span::Key(_), _)) = wanted.first() { READ_KEYS_MAX } else { 1 };
         let mut requests_max = len_limit(REQUESTS_MAX);
@@ -276,6 +277,7 @@ impl Reader {
                     // The leader is checking that this client is alive. The repeated request keeps its ticket.
                     Ok(LeaderReply::Resend) => Vec::new(),
                     Ok(reply) => {
+                        no_room_backoff = NoRoomBackoff::default();
                         // A node that responds in the format of release 0.3 reads only one key per request.
                         if let LeaderReply::Page(_) = reply {
                             keys_max = 1;
@@ -293,9 +295,9 @@ impl Reader {
                         Vec::new()
                     }
                     Err(failure) => {
-                        let (first_span, _) = &requested[0];
-                        port.refresh_route(&Position::of(first_span, options.reverse), failure, deadline)
-                            .map_err(read_failure)?;
+                        let position = Position::of(&requested[0].0, options.reverse);
+                        let failure = no_room_backoff.explain(failure);
+                        port.refresh_route(&position, failure, deadline).map_err(read_failure)?;
                         needs_backoff = true;
                         Vec::new()
                     }
@@ -308,7 +310,9 @@ impl Reader {
                 wanted.append(&mut requested);
             }
 
-            if needs_backoff {
+            if busy == Some(NO_ROOM) {
+                no_room_backoff.wait(port, deadline).await.map_err(read_failure)?;
+            } else if needs_backoff {
                 backoff.wait(port, deadline).await.map_err(|late| read_failure(busy.unwrap_or(late)))?;
             }
         }

@@ -13,7 +13,7 @@ use super::snapshot_request::RENEW_NS;
 use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
-use crate::routing::port::{Backoff, NO_ROOM, Port};
+use crate::routing::port::{NO_ROOM, NoRoomBackoff, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn};
@@ -236,7 +236,7 @@ impl Views {
         let mut rejected = Vec::new();
         let mut in_flight = VecDeque::new();
         let mut window = len_limit(FIRST_GETS_MAX);
-        let mut backoff = Backoff::default();
+        let mut backoff = NoRoomBackoff::default();
         loop {
             while in_flight.len() < window
                 && let Some(at) = rejected.pop().or_else(|| unsent.next())
@@ -261,9 +261,10 @@ impl Views {
                 }
                 reply if reply == NO_ROOM => {
                     rejected.push(at);
-                    backoff.wait(port, deadline).await.map_err(|_| read_failure(reply))?;
+                    backoff.wait(port, deadline).await.map_err(read_failure)?;
                 }
                 reply => {
+                    let reply = std::mem::take(&mut backoff).explain(reply);
                     let fitting = GET_BYTES_MAX / reply.row_bytes().max(1);
                     window = (window + 1).min(fitting).clamp(1, len_limit(GETS_MAX));
                     take(at, self.page_of(reply, Span::Key(keys[at].clone()), false)?);

@@ -54,6 +54,17 @@ fn read_that_is_rejected_until_its_deadline_reports_busy() {
         assert_eq!(cluster.run(read(tx, way)), Err(ReadError::Busy(BusyReason::Transport).into()), "{way}");
         assert!((9 * SECOND..=10 * SECOND).contains(&(cluster.now() - began)), "{way}");
         let requests = cluster.state.lock().requests;
-        assert!(requests < 1_500, "{requests} requests in way {way}");
+        assert!(requests < 100, "{requests} requests in way {way}");
     });
+}
+
+#[test]
+fn rejected_read_whose_retry_times_out_reports_busy() {
+    for way in 0..5 {
+        let cluster = ModelCluster::new(1);
+        cluster.state.lock().busy_reads = 1;
+        cluster.state.lock().row_cost_ns = 20 * SECOND;
+        let outcome = cluster.run(read(cluster.caller().begin(), way));
+        assert_eq!(outcome, Err(ReadError::Busy(BusyReason::Transport).into()), "{way}");
+    }
 }
