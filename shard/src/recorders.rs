@@ -93,6 +93,7 @@ impl Recorders {
                 self.timers.set(slot, due);
             }
             if let Some(buffer) = &mut table[slot].system.recording {
+                buffer.budget_bytes = Some(self.limits.buffer_bytes);
                 self.maybe_overdraw(now, buffer.timestamp_new_chunks(now));
             }
             self.count(slot, table);

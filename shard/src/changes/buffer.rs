@@ -3,6 +3,7 @@
 //! The changes are copied into chunks, so the buffer never keeps a log entry, a network frame or a view alive.
 //! `Recorders` evicts the oldest chunks, which raises the buffer's floor.
 
+use crate::command::BATCH_BYTES_MAX;
 use crate::command::changes::{ChangeRecord, ChangeRecords, RecordedChange, append_record, net_effect};
 use crate::command::transaction::Span;
 use crate::descriptor::KeyRange;
@@ -38,6 +39,8 @@ pub(crate) struct ChangeBuffer {
     full: VecDeque<Chunk<Arc<Vec<u8>>>>,
     full_bytes: usize,
     open: Chunk<Vec<u8>>,
+    /// The core's budget, once `Recorders` has seen this buffer.
+    pub(crate) budget_bytes: Option<usize>,
 }
 
 impl ChangeBuffer {
@@ -52,18 +55,33 @@ impl ChangeBuffer {
     /// Adds a record with the changes that `fill` appends. `len` is an estimate of their size.
     #[inline]
     pub(crate) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
-        if self.open.records.len() + len > CHUNK_BYTES && !self.open.records.is_empty() {
-            let Chunk { records, last_version, written_at } = std::mem::take(&mut self.open);
-            self.full_bytes += records.capacity();
-            self.full.push_back(Chunk { records: records.into(), last_version, written_at });
+        if self.open.records.len() + len > CHUNK_BYTES {
+            if !self.open.records.is_empty() {
+                let Chunk { records, last_version, written_at } = std::mem::take(&mut self.open);
+                self.full_bytes += records.capacity();
+                self.full.push_back(Chunk { records: records.into(), last_version, written_at });
+            }
+            self.make_room(len);
+            // Growing by doubling would need up to three times the size of a large record.
             self.open.records.reserve_exact(CHUNK_BYTES.max(len + RECORD_OVERHEAD_BYTES));
         }
         self.open.last_version = version;
         self.open.written_at = None;
         append_record(&mut self.open.records, version, fill);
-        if self.open.records.len() >= CHUNK_BYTES {
-            // The chunk takes no more records, and the budget would charge for its spare capacity.
-            self.open.records.shrink_to_fit();
+        // A full chunk takes no more records, and the budget would charge for its spare capacity. Shrinking may copy
+        // it, which is not worthwhile for a few bytes.
+        let records = &mut self.open.records;
+        if records.len() >= CHUNK_BYTES && records.capacity() - records.len() > records.len() / 8 {
+            records.shrink_to_fit();
+        }
+    }
+
+    /// Evicts what could not stay beside a record of `len` bytes. `Recorders` would do that after the turn, because it
+    /// exceeds the budget by one command at most, but until then the largest records would be in memory together.
+    fn make_room(&mut self, len: usize) {
+        let Some(budget_bytes) = self.budget_bytes else { return };
+        while !self.full.is_empty() && self.bytes() + len > budget_bytes + BATCH_BYTES_MAX {
+            self.evict();
         }
     }
 

@@ -539,9 +539,9 @@ impl Replica {
             ApplyOutcome::WrongEpoch
         } else if is_step {
             let sums = head.wants_reply.then_some(&mut sums);
-            let archive = &Aligned::copy_of(payload);
-            let step = StepEntry { archive, at, command_version: entry.version, stamp: head.stamp };
-            let Some(applied) = self.apply_step(now, step, sums, outbox) else {
+            let archive = Aligned::copy_of(payload);
+            let step = StepEntry { at, command_version: entry.version, stamp: head.stamp };
+            let Some(applied) = self.apply_step(now, step, archive, sums, outbox) else {
                 return ApplyOutcome::Command(CommandResult::Malformed);
             };
             applied

@@ -6,8 +6,9 @@
 
 use super::state::Replica;
 use super::work::PendingWork;
+use crate::archive::Aligned;
 use crate::command::CommandHead;
-use crate::command::transaction::{ArchivedTransactionStep, Cleanup, TransactionStep};
+use crate::command::transaction::{Cleanup, TransactionStep};
 use crate::outbox::TurnOutbox;
 use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, Refusal, RequestId};
@@ -51,13 +52,13 @@ impl Replica {
     pub(crate) fn apply_step(
         &mut self,
         now: Nanos,
-        entry: StepEntry<'_>,
+        entry: StepEntry,
+        archive: Aligned,
         sums: Option<&mut Vec<u8>>,
         outbox: &mut TurnOutbox,
     ) -> Option<ApplyOutcome> {
-        let step = ArchivedTransactionStep::validate(entry.archive)?;
         let (applied, failure) =
-            self.with_participant(now, outbox, |participant, cx| participant.apply(entry, sums, step, cx));
+            self.with_participant(now, outbox, |participant, cx| participant.apply(entry, archive, sums, cx));
         if let Some(why) = failure {
             self.mark_broken(why);
         }

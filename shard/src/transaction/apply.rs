@@ -46,9 +46,7 @@ pub(super) struct PendingEvaluation {
 
 /// What a step's log entry says besides the step itself.
 #[derive(Clone, Copy)]
-pub(crate) struct StepEntry<'a> {
-    /// The step's archive.
-    pub(crate) archive: &'a Aligned,
+pub(crate) struct StepEntry {
     /// The entry's term, and the version of its writes.
     pub(crate) at: Mark,
     pub(crate) command_version: u8,
@@ -66,14 +64,14 @@ struct EvaluatedWrites {
 
 /// Applies the step of one log entry.
 pub(super) struct Applier<'a, 'b> {
-    pub(super) entry: StepEntry<'a>,
+    pub(super) entry: StepEntry,
     /// Receives the result of each addition as a little-endian `i64`, if the caller wants a reply.
     pub(super) sums: Option<&'a mut Vec<u8>>,
     pub(super) cx: &'a mut ReplicaContext<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<PendingEvaluation>,
-    /// A fatal error, after which the replica must stop.
-    pub(super) failure: Option<String>,
+    /// The puts and deletes that the step has produced. The state machine gets them last.
+    pub(super) writes: Vec<Change>,
 }
 
 /// What happened to a step. Only `Applied`, `Staged` and a rejected `CheckStatus` change replicated state.
@@ -121,12 +119,22 @@ impl StepResult {
 }
 
 impl Applier<'_, '_> {
-    /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
-    /// exceeds a limit.
-    pub(super) fn apply(&mut self, step: &ArchivedTransactionStep) -> Option<ApplyOutcome> {
+    /// Applies a step that has passed the checks of the range epoch and the session table. The first result is `None`
+    /// if it is malformed or exceeds a limit. The second is a fatal error, after which the replica must stop.
+    pub(super) fn apply(mut self, archive: Aligned) -> (Option<ApplyOutcome>, Option<String>) {
+        let outcome = self.apply_except_writes(&archive);
+        // A commit may have 16 MiB, and the state machine and the watches each make a copy. The archive is therefore
+        // freed before that, as soon as the writes that share its long values are encoded.
+        drop(archive);
+        (outcome, self.write_to_machine().err())
+    }
+
+    /// Does all of a step except writing its rows, which it leaves in `writes`.
+    fn apply_except_writes(&mut self, archive: &Aligned) -> Option<ApplyOutcome> {
+        let step = ArchivedTransactionStep::validate(archive)?;
         let mut changes = Vec::new();
         if let Some(part) = step.part() {
-            changes = self.changes_of(part, step.locking_transaction().is_some());
+            changes = changes_of(part, archive, step.locking_transaction().is_some());
             check_limits(part.checks(), &changes).ok()?;
         }
         // An append's key contains the version of the commit, which is not known when a part is locked.
@@ -144,20 +152,6 @@ impl Applier<'_, '_> {
             self.cx.system.locks.bytes()
         );
         Some(result.into_outcome(self.entry.at.index))
-    }
-
-    /// Decodes a part's writes. Long values that are written at once stay in the archive, which saves a copy of a large
-    /// commit. Those that are locked are copied, so that the lock table does not keep the archive.
-    fn changes_of(&self, part: &ArchivedPart, is_locked: bool) -> Vec<Change> {
-        let decode = |change: &ArchivedChange| match change {
-            ArchivedChange::Put(key, value)
-                if !is_locked && let Some(value) = self.entry.archive.share(value) =>
-            {
-                Change::Put(owned(key), value.into())
-            }
-            _ => owned(change),
-        };
-        part.changes.iter().map(decode).collect()
     }
 
     /// Executes a step that is within the limits. `changes` are the writes of its part.
@@ -341,7 +335,7 @@ impl Applier<'_, '_> {
         }
         // This breaks no optimistic lock. The parts did that when they took their locks, and whoever has read their
         // keys since has got the new values.
-        self.write_changes(changes);
+        self.writes = changes;
         if let Some(leader) = &mut self.leader {
             for id in ids.iter() {
                 leader.on_resolved(*id, commits);
@@ -372,7 +366,7 @@ impl Applier<'_, '_> {
         let mut changes = self.evaluate(part, changes)?.changes;
         self.stamp_keys(&mut changes).map_err(StepResult::Rejected)?;
         self.break_optimistic_locks(&changes);
-        self.write_changes(changes);
+        self.writes = changes;
         Ok(())
     }
 
@@ -457,31 +451,32 @@ impl Applier<'_, '_> {
         Ok(EvaluatedWrites { changes, unchanged })
     }
 
-    /// Applies puts and deletes to the state machine, as a plain command without conditions.
-    fn write_changes(&mut self, changes: Vec<Change>) {
-        if let Some(leader) = &mut self.leader
-            && changes.iter().any(|change| !matches!(change, Change::Put(..)))
+    /// Applies `writes` to the state machine, as a plain command without conditions.
+    fn write_to_machine(self) -> Result<(), String> {
+        let Self { entry: StepEntry { at, .. }, cx, leader, writes, .. } = self;
+        if let Some(leader) = leader
+            && writes.iter().any(|change| !matches!(change, Change::Put(..)))
         {
-            leader.history.last_delete = self.entry.at.index;
+            leader.history.last_delete = at.index;
         }
 
-        let at = self.entry.at;
-        let range = &self.cx.descriptor.range;
-        let changes = clip_range_deletes(changes, range);
+        let range = &cx.descriptor.range;
+        let changes = clip_range_deletes(writes, range);
         if changes.is_empty() {
-            return;
+            return Ok(());
         }
         let command = Part { checks: Vec::new(), changes }.encode_plain(0);
         let payload = command.as_ref().map(|command| &command[COMMAND_HEAD_BYTES..]);
-        let result = payload.map(|payload| self.cx.machine.apply(at, payload, range));
-        if let (Some(payload), Some(CommandResult::Written)) = (payload, &result) {
-            *self.cx.last_write = at.index;
-            if_planted!(Bug::ResolveNotRecorded => return);
-            record_write(self.cx.system, self.cx.machine, at.index, payload);
-        } else {
-            self.failure =
-                Some(format!("entry {at} commits a transaction, but the state machine returned {result:?}"));
-        }
+        let result = payload.map(|payload| cx.machine.apply(at, payload, range));
+        let (Some(payload), Some(CommandResult::Written)) = (payload, &result) else {
+            return Err(format!(
+                "entry {at} commits a transaction, but the state machine returned {result:?}"
+            ));
+        };
+        *cx.last_write = at.index;
+        if_planted!(Bug::ResolveNotRecorded => return Ok(()));
+        record_write(cx.system, cx.machine, at.index, payload);
+        Ok(())
     }
 
     fn break_optimistic_locks(&mut self, changes: &[Change]) {
@@ -491,6 +486,18 @@ impl Applier<'_, '_> {
             }
         }
     }
+}
+
+/// Decodes a part's writes. Long values that are written at once stay in the archive, which saves a copy of a large
+/// commit. Those that are locked are copied, so that the lock table does not keep the archive.
+fn changes_of(part: &ArchivedPart, archive: &Aligned, is_locked: bool) -> Vec<Change> {
+    let decode = |change: &ArchivedChange| match change {
+        ArchivedChange::Put(key, value) if !is_locked && let Some(value) = archive.share(value) => {
+            Change::Put(owned(key), value.into())
+        }
+        _ => owned(change),
+    };
+    part.changes.iter().map(decode).collect()
 }
 
 /// Clips the range deletes to the shard, because a split leaves a prepared one whole.

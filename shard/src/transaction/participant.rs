@@ -20,8 +20,9 @@ use super::leader_locks::LeaderLocks;
 use super::page::{self, ReadWait};
 use super::pauses::{Pause, PauseState};
 use super::waiting::{Blocked, Blocker};
+use crate::archive::Aligned;
 use crate::command::transaction::{
-    Access, ArchivedTransactionStep, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
+    Access, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
 };
 use crate::leader_request::{LeaderReply, LeaderRequest, Pages, Reads, Ticket, WaitPolicy};
 use crate::outbox::{Event, PageInFlight, Requester, TurnOutbox};
@@ -135,17 +136,16 @@ impl Participant {
         page.end(self.leader.as_mut()?, cx)
     }
 
-    /// Applies a step. The second result is a fatal error, after which the replica must stop.
+    /// Applies the step in `archive`, as [`Applier::apply`] describes.
     pub(crate) fn apply(
         &mut self,
-        entry: StepEntry<'_>,
+        entry: StepEntry,
+        archive: Aligned,
         sums: Option<&mut Vec<u8>>,
-        step: &ArchivedTransactionStep,
         cx: &mut ReplicaContext<'_>,
     ) -> (Option<ApplyOutcome>, Option<String>) {
         let leader = self.leader.as_deref_mut();
-        let mut applier = Applier { entry, sums, cx, leader, pending: &mut self.pending, failure: None };
-        (applier.apply(step), applier.failure)
+        Applier { entry, sums, cx, leader, pending: &mut self.pending, writes: Vec::new() }.apply(archive)
     }
 
     pub(crate) fn leader(&mut self) -> Option<&mut LeaderLocks> {

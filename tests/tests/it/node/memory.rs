@@ -16,9 +16,6 @@ use floe::{BusyReason, Client, Mutation, WriteBatch, WriteError};
 use floe_tests::proxy::Proxy;
 use std::time::Duration;
 
-/// A series of the largest batches can exceed the smallest `memory_bytes`, as `docs/src/limits.md` says.
-const LARGEST_BATCHES_EXCESS_MIB: usize = 64;
-
 #[test]
 fn no_request_exceeds_the_memory_of_a_leader_a_follower_or_a_replay() {
     let seeds = std::env::var("MEMORY_SEEDS").unwrap_or("0..1".into());
@@ -66,8 +63,7 @@ fn send(cluster: &mut CountedCluster, requests: &mut Requests, kinds: &[Kind]) {
     for (name, send) in kinds {
         send(requests);
         cluster.await_applied(&requests.client);
-        let excess_mib = if name.starts_with("batches") { LARGEST_BATCHES_EXCESS_MIB } else { 0 };
-        cluster.check_peaks_below(MEMORY_MIB + excess_mib, name);
+        cluster.check_peaks(name);
     }
 }
 

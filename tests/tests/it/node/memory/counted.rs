@@ -77,11 +77,6 @@ impl CountedCluster {
     /// Checks that no running node has exceeded its memory since the last check.
     #[track_caller]
     pub fn check_peaks(&mut self, during: &str) {
-        self.check_peaks_below(MEMORY_MIB, during);
-    }
-
-    #[track_caller]
-    pub fn check_peaks_below(&mut self, limit_mib: usize, during: &str) {
         let mut peaks_mib = Vec::new();
         for node in self.nodes.iter_mut().flatten() {
             _ = writeln!(node.process.stdin.as_mut().unwrap());
@@ -92,7 +87,7 @@ impl CountedCluster {
         }
         println!("{during}: {peaks_mib:?} MiB");
         assert!(
-            peaks_mib.iter().all(|&mib| mib < limit_mib),
+            peaks_mib.iter().all(|&mib| mib < MEMORY_MIB),
             "the peaks during {during} are {peaks_mib:?} MiB"
         );
     }
