@@ -96,6 +96,14 @@ impl Raft {
         }
     }
 
+    /// Counts an overrun if a vote in `term` has arrived after the replica gave up that election.
+    pub(crate) fn count_if_late(&mut self, term: Term) {
+        let is_awaited = term == self.term && matches!(self.role, Role::Candidate(_));
+        if !is_awaited && self.leader().is_none() {
+            self.overruns.add();
+        }
+    }
+
     /// Handles the response to a vote request in the current term.
     pub(crate) fn on_vote_reply(&mut self, from: ReplicaId, granted: bool) {
         if let Role::Candidate(votes) = &mut self.role {

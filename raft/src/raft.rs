@@ -27,7 +27,7 @@ use crate::read_index::{ForwardedRead, ReadRequest};
 use crate::restored::Restored;
 use crate::status::RoleKind;
 use crate::support::Tie;
-use crate::timer::ElectionTimer;
+use crate::timer::{ElectionTimer, Overruns};
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term, WriteId};
 use crate::writes::{Ballot, Writes};
 use bytes::Bytes;
@@ -82,6 +82,8 @@ pub struct Raft {
     /// The latest time seen.
     pub(crate) now: Nanos,
     pub(crate) timer: ElectionTimer,
+    /// Lengthens the timer. As a field of the timer, it would make every replica 8 bytes larger.
+    pub(crate) overruns: Overruns,
     /// When the leader of this term was last heard, or `MAX` if never. Leader stickiness is based on this. An `Option`
     /// would make every replica 8 bytes larger.
     pub(crate) leader_heard_at: Nanos,
@@ -187,6 +189,7 @@ impl Raft {
             tie: None,
             released: None,
             freshness: Freshness::new(now, seed),
+            overruns: Overruns::default(),
             is_disk_full: false,
             is_memory_short: false,
             installing: None,
@@ -408,7 +411,7 @@ impl Raft {
 
     /// Returns when the next campaign is due: after its timer has expired, and after every lease promise has ended.
     fn campaign_due_at(&self) -> Nanos {
-        self.campaign_scheduled_at().unwrap_or(self.timer.due_at()).max(self.bound_until())
+        self.campaign_scheduled_at().unwrap_or(self.timer.due_at(self.overruns)).max(self.bound_until())
     }
 
     fn maybe_campaign(&mut self) {
@@ -418,6 +421,11 @@ impl Raft {
         if self.is_only_voter() && matches!(self.role, Role::Candidate(_)) {
             // A sole voter is only waiting for its own disk. Starting another term would make it wait longer.
             return self.timer.restart(self.now);
+        }
+        if self.leader().is_none()
+            && self.writes.durable_ballot() != (Ballot { term: self.term, vote: self.vote })
+        {
+            self.overruns.add();
         }
         self.become_pre_candidate();
     }
@@ -441,6 +449,9 @@ impl Raft {
         // replica's own campaign.
         if was_leader || leader.is_some() {
             self.timer.restart(self.now);
+        }
+        if leader.is_some() {
+            self.overruns = Overruns::default();
         }
         self.leader_heard_at = if leader.is_some() { self.now } else { Nanos::MAX };
         self.role = Role::Follower(Follower::new(leader));
@@ -509,6 +520,7 @@ impl Raft {
         let leader = Leader::new(&self.view());
         self.append(Entry { mark, kind: EntryKind::Noop, version: 0, data: Bytes::new() });
         self.role = Role::Leader(Box::new(leader));
+        self.overruns = Overruns::default();
     }
 
     /// Ends the current role, and reports its pending reads as dropped.

@@ -42,6 +42,9 @@ impl Raft {
             return Ok(());
         }
 
+        if matches!(message.body, Body::VoteReply { granted: true }) {
+            self.count_if_late(term);
+        }
         if !self.handle_term(message) {
             return Ok(());
         }

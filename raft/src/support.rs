@@ -310,7 +310,7 @@ impl Raft {
         // Only the first rejection of a round counts: it sets `campaign_at`, which the next round resets.
         let Some(tie) = self.tie.as_mut().filter(|tie| tie.campaign_at == 0) else { return };
         let extra = self.config.election_timeout_max_ns.saturating_mul((1 << tie.rejections) - 1);
-        tie.campaign_at = self.timer.due_at().saturating_add(extra);
+        tie.campaign_at = self.timer.due_at(self.overruns).saturating_add(extra);
         tie.rejections = BACKOFF_DOUBLINGS_MAX.min(tie.rejections + 1);
     }
 

@@ -3,9 +3,29 @@
 //! The timer is a start time and a length on the caller's clock, not a count of ticks, so a core that was stalled
 //! has no burst of ticks to catch up on. A new length is drawn for each term and each campaign, but not for each
 //! message from the leader.
+//!
+//! An election needs two syncs in a row, the candidate's and then a voter's. If those took longer than the timeout,
+//! every election would be interrupted by the next one, and the group would never get a leader. So a replica counts its
+//! [`Overruns`], and waits one more timeout for each. For example, with syncs of 200 ms and timeouts of 150 to 300 ms,
+//! a candidate gives up before two votes arrive. Its next election then has 450 to 900 ms.
 
 use crate::config::Config;
 use crate::types::Nanos;
+
+/// How often an election has outlasted the timer since the replica last knew a leader: either the timer expired before
+/// its own vote was durable, or another vote arrived too late. Lost messages and split votes do not count, so they do
+/// not delay a failover.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Overruns(u8);
+
+impl Overruns {
+    /// With the default timeouts, this allows for syncs of about two seconds.
+    const MAX: u8 = 15;
+
+    pub(crate) fn add(&mut self) {
+        self.0 = Self::MAX.min(self.0 + 1);
+    }
+}
 
 /// Tracks when an election is due, unless a leader is heard first.
 #[derive(Debug)]
@@ -25,8 +45,8 @@ impl ElectionTimer {
     }
 
     /// Returns when the timer expires.
-    pub(crate) fn due_at(&self) -> Nanos {
-        self.started_at.saturating_add(self.length)
+    pub(crate) fn due_at(&self, overruns: Overruns) -> Nanos {
+        self.started_at.saturating_add(self.length.saturating_mul(1 + u64::from(overruns.0)))
     }
 
     /// Returns when the timer was last started.

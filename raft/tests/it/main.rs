@@ -13,5 +13,6 @@ mod nonsense;
 mod quiescence;
 mod safety;
 mod scripts;
+mod slow_disks;
 mod support;
 mod tuning;

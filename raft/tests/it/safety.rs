@@ -304,10 +304,20 @@ impl RandomRun {
         self.cluster.nodes.iter().map(line).collect()
     }
 
+    /// Whether several terms have passed since any replica's last entry.
+    fn has_had_failed_elections(&self) -> bool {
+        let statuses = self.cluster.nodes.iter().map(|node| node.raft().status());
+        statuses.clone().map(|status| status.term).max() > statuses.map(|status| status.last.term + 2).max()
+    }
+
     fn assert_recovers(&mut self) {
         self.run_without_faults(150);
+        if self.cluster.leader().is_none() && self.has_had_failed_elections() {
+            // Slow disks or late votes may have lengthened the timers, to at most 16 timeouts.
+            self.run_without_faults(480);
+        }
         let Some(leader) = self.cluster.leader() else {
-            panic!("no leader after 1.5 s without faults:\n{}", self.describe());
+            panic!("no leader in time without faults:\n{}", self.describe());
         };
         let proposed = self
             .cluster

@@ -157,8 +157,8 @@ mod tests {
     use crate::world::machine::Machine;
 
     /// Starts three nodes of one core, whose disks usually take about this long for a sync.
-    fn cluster(shards: u32, sync_ns: Nanos) -> Result<Cluster, Violation> {
-        let mut plan = RunPlan { shards, cores: vec![1; 3], requests_max: 32_768, ..RunPlan::quiet(1, 3) };
+    fn cluster(seed: u64, shards: u32, sync_ns: Nanos) -> Result<Cluster, Violation> {
+        let mut plan = RunPlan { shards, cores: vec![1; 3], requests_max: 32_768, ..RunPlan::quiet(seed, 3) };
         plan.load.has_transactions = true;
         plan.machine = Machine::ModelStore;
         let mut cluster = Cluster::new(plan);
@@ -179,7 +179,7 @@ mod tests {
     fn snapshots_through_all_nodes_have_no_long_tail_and_do_not_starve_commits() -> Result<(), Violation> {
         for (shards, readers, calls_per_reader) in [(16, 128, 4), (8, 1_280, 2)] {
             let load = SnapshotLoad { readers, calls_per_reader, timeout_ns: 20 * SEC };
-            let Latencies { snapshots, commits } = cluster(shards, MS)?.require_timely_snapshots(load)?;
+            let Latencies { snapshots, commits } = cluster(1, shards, MS)?.require_timely_snapshots(load)?;
             let snapshot_ms = p99_ms(snapshots);
             let commit_ms = p99_ms(commits);
             assert!(
@@ -190,12 +190,13 @@ mod tests {
         Ok(())
     }
 
-    /// Some syncs take many times as long as the usual ones, so commits too may take seconds.
+    /// Some syncs take many times as long as the usual ones, so commits too may take seconds, and leaders give up. In
+    /// the runs with 150 ms, the elections that follow outlast the usual timeout.
     #[test]
     fn snapshots_do_not_time_out_when_syncs_are_slow() -> Result<(), Violation> {
-        for (sync_ms, readers, calls_per_reader) in [(150, 1, 8), (75, 24, 6)] {
-            let load = SnapshotLoad { readers, calls_per_reader, timeout_ns: 20 * SEC };
-            cluster(8, sync_ms * MS)?.require_timely_snapshots(load)?;
+        for (seed, sync_ms, readers) in [(1, 75, 24), (4, 150, 3), (0, 150, 24)] {
+            let load = SnapshotLoad { readers, calls_per_reader: 6, timeout_ns: 20 * SEC };
+            cluster(seed, 8, sync_ms * MS)?.require_timely_snapshots(load)?;
         }
         Ok(())
     }
