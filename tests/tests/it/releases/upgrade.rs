@@ -1,6 +1,6 @@
 //! Tests rolling upgrades from earlier releases.
 //!
-//! `FLOE_0_1` to `FLOE_0_5` hold the path of each release's `floe` command. `.ci/release` builds them.
+//! `FLOE_0_1` to `FLOE_0_6` hold the path of each release's `floe` command. `.ci/release` builds them.
 
 mod rollback;
 

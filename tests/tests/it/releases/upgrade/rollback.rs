@@ -17,11 +17,31 @@ mod last_release {
     use super::*;
 
     fn previous_release() -> Command {
+        released_floe("FLOE_0_6")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.6.0: FLOE_0_6=$(.ci/release 4212052c) cargo test --workspace last_release -- --ignored"]
+    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
+        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_6);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.6.0, as above"]
+    fn sstables_transfer_unchanged_between_releases() {
+        move_tables_both_ways(previous_release);
+    }
+}
+
+mod release_0_5 {
+    use super::*;
+
+    fn previous_release() -> Command {
         released_floe("FLOE_0_5")
     }
 
     #[test]
-    #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace last_release -- --ignored"]
+    #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace release_0_5 -- --ignored"]
     fn cluster_under_load_survives_upgrade_rollback_and_finish() {
         upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_5);
     }
@@ -150,23 +170,12 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
         stdout_of_line(&addresses[0], &format!("backup {}", backup.display()));
         assert!(previous_release().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
     }
-    let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
-    let says = |part: &str| {
-        eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)))
-    };
-    says(&format!("cluster version: {version}\n"));
-    says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
-    check_watches_and_expiry(&cluster, version, &mut mirror);
-    assert_eq!(stdout_of_line(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
-    for node in 1..=3 {
-        await_stored_version(&cluster[node].data);
+    if version < ClusterVersion::NEWEST {
+        finish_upgrade(&cluster, version, &mut mirror);
+        let joined = cluster.add_joining(options).command(previous_release()).output().unwrap();
+        let rejection = format!("runs release {version}: upgrade it");
+        assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
     }
-    check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
-    check_mutations(&cluster, ClusterVersion::NEWEST);
-    await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
-    let joined = cluster.add_joining(options).command(previous_release()).output().unwrap();
-    let rejection = format!("runs release {version}: upgrade it");
-    assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
     drop(running);
     let rows = writer.join().unwrap();
     assert!(rows > 50 && client.add_blocking("count", 0).unwrap() == rows, "{rows} rows");
@@ -182,6 +191,25 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
     }
     let older_client = || previous_release().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
     eventually(|| holds(older_client(), |output| output.status.success()));
+}
+
+/// Raises a cluster whose nodes all run this build from `version` to the newest one.
+fn finish_upgrade(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
+    let addresses = cluster.addresses();
+    let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
+    let says = |part: &str| {
+        eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)))
+    };
+    says(&format!("cluster version: {version}\n"));
+    says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
+    check_watches_and_expiry(cluster, version, mirror);
+    assert_eq!(stdout_of_line(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
+    for node in 1..=3 {
+        await_stored_version(&cluster[node].data);
+    }
+    check_watches_and_expiry(cluster, ClusterVersion::NEWEST, mirror);
+    check_mutations(cluster, ClusterVersion::NEWEST);
+    await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
 }
 
 /// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4 or
