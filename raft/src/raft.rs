@@ -82,7 +82,7 @@ pub struct Raft {
     /// The latest time seen.
     pub(crate) now: Nanos,
     pub(crate) timer: ElectionTimer,
-    /// Lengthens the timer. As a field of the timer, it would make every replica 8 bytes larger.
+    /// Lengthens the timer while elections are too slow for it.
     pub(crate) overruns: Overruns,
     /// When the leader of this term was last heard, or `MAX` if never. Leader stickiness is based on this. An `Option`
     /// would make every replica 8 bytes larger.

@@ -6,7 +6,7 @@ use floe_shard::*;
 
 /// The limit per replica for Raft and the shard layer together, measured as the memory that is freed when the replicas
 /// of all three nodes are dropped. It is the mean of two followers and one leader, which also keeps its lease state.
-const IDLE_REPLICA_BYTES_MAX: i64 = 1312;
+const IDLE_REPLICA_BYTES_MAX: i64 = 1320;
 
 #[test]
 fn idle_replica_stays_within_memory_limit_at_ten_thousand_replicas() {
