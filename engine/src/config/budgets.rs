@@ -195,8 +195,8 @@ impl Settings {
         (bytes / 4 * 3).max(plan.memory_bytes / 8)
     }
 
-    /// The sum of all limits on memory. It exceeds `memory_bytes` only if budgets are set explicitly, or if there are too
-    /// many cores for it.
+    /// The sum of all limits on memory. It exceeds `memory_bytes` only if budgets are set explicitly, or if there are
+    /// too many cores for it.
     pub(crate) fn memory_bound(&self) -> u64 {
         let plan = self.memory_plan();
         let store_bytes = match self.config.store {

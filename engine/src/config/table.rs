@@ -186,7 +186,8 @@ table! {
     /// shard writes the whole table.
     "sessions.shard_bytes_max": [core.sessions.shard_bytes_max], Bytes, 64 * KIB..=32 * MIB, Live;
     /// Memory for the session tables of all shards of a core. When it is exhausted, the shards that the core leads
-    /// reject exactly-once writes as busy, except those that free older results. The default is lowered on a small node.
+    /// reject exactly-once writes as busy, except those that free older results. The default is lowered on a small
+    /// node.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
     /// Memory for the recent changes of all watched shards of this node. Beyond it the oldest changes are evicted, and

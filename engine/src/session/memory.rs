@@ -14,8 +14,8 @@
 //!    switches use for their shared buffers: one client can take half of the budget, and two a third each.
 //! 3. While a client is short of memory, those that have been stalled for [`STALLED_AFTER_NS`] are disconnected.
 //!
-//! A stalled client causes no event, so a thread enforces the third rule, and resumes the frames that wait. It runs only
-//! during a shortage.
+//! A stalled client causes no event, so a thread enforces the third rule, and resumes the frames that wait. It runs
+//! only during a shortage.
 
 use super::Session;
 use floe_os::pool::Pool;

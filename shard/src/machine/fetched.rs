@@ -4,8 +4,8 @@
 //! evaluates the whole batch on a view. The shard applies nothing in the meantime, so the job gets the result that the
 //! core would have got. It returns only that result, and no rows.
 //!
-//! A command therefore waits for the disk at most once, whatever is flushed in the meantime, and needs the memory of one
-//! row, however many it names.
+//! A command therefore waits for the disk at most once, whatever is flushed in the meantime, and needs the memory of
+//! one row, however many it names.
 
 use super::state_machine::{CommandResult, Job, JobDone, View};
 use crate::command::{Batch, RowPart, Sums, Verdict, with_batch};
