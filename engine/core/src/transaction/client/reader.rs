@@ -277,6 +277,7 @@ impl Reader {
                     // The leader is checking that this client is alive. The repeated request keeps its ticket.
                     Ok(LeaderReply::Resend) => Vec::new(),
                     Ok(reply) => {
+                        // The read is making progress, so earlier rejections should not lengthen its pauses.
                         no_room_backoff = NoRoomBackoff::default();
                         // A node that responds in the format of release 0.3 reads only one key per request.
                         if let LeaderReply::Page(_) = reply {

@@ -264,6 +264,7 @@ impl Views {
                     backoff.wait(port, deadline).await.map_err(read_failure)?;
                 }
                 reply => {
+                    // The read either fails here or makes progress, so its backoff starts again.
                     let reply = std::mem::take(&mut backoff).explain(reply);
                     let fitting = GET_BYTES_MAX / reply.row_bytes().max(1);
                     window = (window + 1).min(fitting).clamp(1, len_limit(GETS_MAX));
