@@ -86,13 +86,20 @@ pub(crate) fn record_write(
     if system.recording.is_some()
         && let Some(buffer) = &mut system.recording
     {
-        buffer.add(version, payload.len(), |out| match as_plain(payload) {
-            Some((key, Some(value))) => RecordedChange::Put(key, value).append_to(out),
-            Some((key, None)) => RecordedChange::Delete(Span::Key(key)).append_to(out),
+        match as_plain(payload) {
+            Some((key, value)) => {
+                let delete = RecordedChange::Delete(Span::Key(key));
+                let change = value.map_or(delete, |value| RecordedChange::Put(key, value));
+                buffer.add(version, change.encoded_len(), |out| change.append_to(out));
+            }
             None => with_batch(payload, |batch| {
-                batch.visit_writes(&machine.reply(), |change| change.append_to(out));
+                // The payload's size would be a poor estimate, because most of it may be conditions.
+                let sums = machine.reply();
+                let mut len = 0;
+                batch.visit_writes(&sums, |change| len += change.encoded_len());
+                buffer.add(version, len, |out| batch.visit_writes(&sums, |change| change.append_to(out)));
             })
             .expect("the state machine has already decoded the command"),
-        });
+        }
     }
 }

@@ -4,7 +4,9 @@
 //! `Recorders` evicts the oldest chunks, which raises the buffer's floor.
 
 use crate::command::BATCH_BYTES_MAX;
-use crate::command::changes::{ChangeRecord, ChangeRecords, RecordedChange, append_record, net_effect};
+use crate::command::changes::{
+    ChangeRecord, ChangeRecords, RECORD_HEAD_BYTES, RecordedChange, append_record, net_effect,
+};
 use crate::command::transaction::Span;
 use crate::descriptor::KeyRange;
 use crate::leader_request::{ChangesFound, PollPiece, SHORT_REPLY_BYTES, WaitPolicy};
@@ -14,8 +16,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 pub(crate) const CHUNK_BYTES: usize = 8 << 10;
-/// The record of a put is at most this much longer than the put's payload.
-const RECORD_OVERHEAD_BYTES: usize = 32;
 /// The maximum size that one poll scans and returns, apart from its first entry. Clipping may enlarge that entry by
 /// this much, and beyond that its [`net_effect`] is sent instead.
 const LONG_REPLY_BYTES: usize = 1 << 20;
@@ -52,9 +52,10 @@ impl ChangeBuffer {
         self.full_bytes + self.open.records.capacity()
     }
 
-    /// Adds a record with the changes that `fill` appends. `len` is an estimate of their size.
+    /// Adds a record with the changes that `fill` appends. They take `changes_len` bytes.
     #[inline]
-    pub(crate) fn add(&mut self, version: u64, len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn add(&mut self, version: u64, changes_len: usize, fill: impl FnOnce(&mut Vec<u8>)) {
+        let len = RECORD_HEAD_BYTES + changes_len;
         if self.open.records.len() + len > CHUNK_BYTES {
             if !self.open.records.is_empty() {
                 let Chunk { records, last_version, written_at } = std::mem::take(&mut self.open);
@@ -63,17 +64,11 @@ impl ChangeBuffer {
             }
             self.make_room(len);
             // Growing by doubling would need up to three times the size of a large record.
-            self.open.records.reserve_exact(CHUNK_BYTES.max(len + RECORD_OVERHEAD_BYTES));
+            self.open.records.reserve_exact(CHUNK_BYTES.max(len));
         }
         self.open.last_version = version;
         self.open.written_at = None;
         append_record(&mut self.open.records, version, fill);
-        // A full chunk takes no more records, and the budget would charge for its spare capacity. Shrinking may copy
-        // it, which is not worthwhile for a few bytes.
-        let records = &mut self.open.records;
-        if records.len() >= CHUNK_BYTES && records.capacity() - records.len() > records.len() / 8 {
-            records.shrink_to_fit();
-        }
     }
 
     /// Evicts what could not stay beside a record of `len` bytes. `Recorders` would do that after the turn, because it

@@ -171,6 +171,21 @@ fn entry_larger_than_budget_is_kept_temporarily() {
 }
 
 #[test]
+fn large_conditions_do_not_evict_an_entry_that_exceeds_the_budget() {
+    let mut core = Core::new(1, 64 * KIB);
+    let value = vec![7; 3 * MIB];
+    let mut puts = WriteBatch::new();
+    let mut conditions = WriteBatch::new();
+    for key in ["a", "b", "c", "d"] {
+        puts.put(key, value.clone());
+        conditions.if_equals(key, value.clone());
+    }
+    let large = core.commit(0, &puts);
+    core.commit(0, conditions.put("e", "small"));
+    assert!(core.is_buffered(0, large));
+}
+
+#[test]
 fn parked_poll_with_old_version_gets_current_one_within_a_second() {
     let mut core = Core::new(1, MIB);
     let known = core.put(0, 1);

@@ -5,5 +5,5 @@ mod net_effect;
 mod records;
 
 pub(crate) use net_effect::{net_effect, separate_range_deletes};
-pub(crate) use records::append_record;
 pub use records::{ChangeRecord, ChangeRecords, RecordedChange};
+pub(crate) use records::{RECORD_HEAD_BYTES, append_record};

@@ -9,7 +9,9 @@
 use crate::command::transaction::Span;
 use crate::cursor::Cursor;
 
-const HEAD_BYTES: usize = 12;
+/// The size of a record without its changes.
+pub(crate) const RECORD_HEAD_BYTES: usize = 12;
+const CHANGE_HEAD_BYTES: usize = 9;
 
 /// One change.
 #[derive(Clone, Copy)]
@@ -28,12 +30,22 @@ impl<'a> RecordedChange<'a> {
         }
     }
 
-    pub(crate) fn append_to(self, out: &mut Vec<u8>) {
-        let (kind, first, second) = match self {
+    /// The number of bytes that [`RecordedChange::append_to`] appends.
+    pub(crate) fn encoded_len(self) -> usize {
+        let (_, first, second) = self.fields();
+        CHANGE_HEAD_BYTES + first.len() + second.len()
+    }
+
+    fn fields(self) -> (u8, &'a [u8], &'a [u8]) {
+        match self {
             Self::Put(key, value) => (0, key, value),
-            Self::Delete(Span::Key(key)) => (1, key, &[][..]),
+            Self::Delete(Span::Key(key)) => (1, key, &[]),
             Self::Delete(Span::Range(start, end)) => (2, start, end),
-        };
+        }
+    }
+
+    pub(crate) fn append_to(self, out: &mut Vec<u8>) {
+        let (kind, first, second) = self.fields();
         out.push(kind);
         out.extend_from_slice([first, second].map(|field| (field.len() as u32).to_le_bytes()).as_flattened());
         out.extend_from_slice(first);
@@ -47,9 +59,9 @@ pub(crate) fn append_record(out: &mut Vec<u8>, version: u64, fill: impl FnOnce(&
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     fill(out);
-    match out.len() - at - HEAD_BYTES {
+    match out.len() - at - RECORD_HEAD_BYTES {
         0 => out.truncate(at),
-        len => out[at + 8..at + HEAD_BYTES].copy_from_slice(&(len as u32).to_le_bytes()),
+        len => out[at + 8..at + RECORD_HEAD_BYTES].copy_from_slice(&(len as u32).to_le_bytes()),
     }
 }
 
