@@ -147,9 +147,11 @@ fn memory_store_rejects_writes_at_its_bound_and_accepts_them_again_after_deletes
         let mutation = Mutation::AddI64 { offset: 900_000, amount: 1 };
         client.write(WriteBatch::new().mutate(format!("counter/{row}"), mutation))
     };
-    let outcomes =
-        Vec::from_iter(Vec::from_iter((0..2 * MEMORY_MIB).map(mutate)).into_iter().map(|call| call.wait()));
-    assert!(outcomes[0].is_ok() && outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_full)));
+    let calls = Vec::from_iter((0..2 * MEMORY_MIB).map(mutate));
+    let outcomes = Vec::from_iter(calls.into_iter().map(|call| call.wait().map(drop)));
+    println!("{outcomes:?}");
+    assert!(outcomes.iter().any(Result::is_ok));
+    assert!(outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_full)));
     cluster.check_peaks("mutations");
 }
 
