@@ -358,7 +358,7 @@ fn cluster_on_glommio_reports_every_phase_and_loses_no_write() {
 }
 
 fn has_io_uring() -> bool {
-    floe::probe::check(floe::probe::FOR_RING).is_ok()
+    floe::driver::probe::check(floe::driver::probe::FOR_RING).is_ok()
 }
 
 #[allow(

@@ -78,7 +78,6 @@ pub mod backup;
 pub mod cli;
 #[doc(hidden)]
 pub mod client;
-mod compat;
 #[doc(hidden)]
 pub mod config;
 mod dispatch;
@@ -92,6 +91,7 @@ mod fit;
 pub mod machine;
 #[doc(hidden)]
 pub mod mailbox;
+pub mod metrics;
 mod node_handle;
 pub mod offline;
 pub mod open_files;
@@ -127,8 +127,6 @@ pub use error::{
     ClusterError, CommitOutcome, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError,
     TransferError, WriteError, WriteOutcome,
 };
-pub use floe_core::metrics;
-pub use floe_core::metrics::Metrics;
 pub use floe_core::placement::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
 pub use floe_core::placement::ttl::TtlRule;
 pub use floe_core::placement::{
@@ -146,10 +144,8 @@ pub use floe_core::transaction::{
     TransactionScan, TransactionStream, TransactionUsage,
 };
 pub use floe_core::worker::MachineFactory;
+pub use metrics::Metrics;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
-
-#[doc(hidden)]
-pub use compat::old_paths::*;
 
 pub use bytes::Bytes;
 pub use floe_raft::{ConfigError, Mark, Membership, ReplicaId};

@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files")]
 #![allow(clippy::unwrap_used)]
 
-use floe::{driver, metrics, transport};
+use floe::{driver, transport};
 use floe_core::protocol::codec;
 use floe_core::seam;
 use floe_os::clock;
@@ -24,13 +24,13 @@ use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, DriverKind, spawn};
 use floe::mailbox::{Control, Mailbox, Post, Slot};
+use floe_core::metrics::{CoreMetrics, TURN_BOUNDS_NS};
 use floe_core::op::{Op, Reply};
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId};
 use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
-use metrics::{CoreMetrics, TURN_BOUNDS_NS};
 use panics::core_panic_aborts_the_process_with_a_report;
 use seam::{Effects, Event, Input};
 use std::assert_matches;

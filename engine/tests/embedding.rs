@@ -24,14 +24,14 @@ fn every_type_in_the_public_api_can_be_named() {
     let (_, _): (floe::Histogram<u64>, Vec<floe::metrics::TurnsCounted>) = (request_latency, turn_lengths);
     assert_eq!(
         (found, floe::Driver::Ring.needs()),
-        (None::<Bytes>, floe::probe::FOR_RING as &[floe::probe::Need])
+        (None::<Bytes>, floe::driver::probe::FOR_RING as &[floe::driver::probe::Need])
     );
     let _ = |error: floe::OpenError| match error {
         floe::OpenError::Start(failure) => {
             let _: floe_core::seam::Failure = failure;
         }
         floe::OpenError::Uring(refusal) => {
-            let _: floe::probe::ProbeError = refusal;
+            let _: floe::driver::probe::ProbeError = refusal;
         }
         _ => {}
     };

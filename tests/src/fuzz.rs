@@ -18,7 +18,7 @@ pub mod table_manifest;
 pub mod transaction;
 
 use bytes::Bytes;
-use floe::rows::{Format, Shape, line};
+use floe::cli::rows::{Format, Shape, line};
 use floe::transport::{HELLO_LEN, Hello};
 use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};

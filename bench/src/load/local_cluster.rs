@@ -137,10 +137,10 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
 /// Turns automatic splits off.
 pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
     let client = client.with_timeout(Duration::from_secs(60));
-    let mut policy = client.cluster().wait()?.policy;
+    let mut policy = client.admin().status().wait()?.policy;
     policy.split_bytes = 0;
     policy.split_load = 0;
-    Ok(client.set_policy(policy).wait()?)
+    Ok(client.admin().set_policy(policy).wait()?)
 }
 
 /// Cumulative activity counters, summed over all nodes.

@@ -134,11 +134,11 @@ fn resize(
     let mut traffic = Traffic::fill(&nodes, options.megabytes)?;
     // Use the same client as the load. It was only given the first node, and has to discover the others.
     let client = traffic.client();
-    let mut policy = client.cluster().wait()?.policy;
+    let mut policy = client.admin().status().wait()?.policy;
     policy.dead_after = DEAD_AFTER;
     policy.move_bytes_per_second =
         options.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
-    client.set_policy(policy).wait()?;
+    client.admin().set_policy(policy).wait()?;
 
     let mut step = |name, up: usize, act: &mut dyn FnMut() -> Result<(), BenchError>| {
         if name == KILL_STEP {
@@ -187,7 +187,7 @@ fn await_balanced(client: &Client, name: &str, up: usize) -> Result<ClusterStatu
     let mut reported_at = moved_at;
     loop {
         thread::sleep(POLL_INTERVAL);
-        let cluster = client.cluster().wait()?;
+        let cluster = client.admin().status().wait()?;
         let count = |state| cluster.nodes.iter().filter(|node| node.state == state).count();
         let replicas = format!(
             "replicas per node: {:?}",

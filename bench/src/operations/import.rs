@@ -134,7 +134,7 @@ fn measure(
     }
 
     // An older `floe` binary doesn't report this, so ignore errors.
-    let leads = match nodes.client()?.cluster().wait() {
+    let leads = match nodes.client()?.admin().status().wait() {
         Ok(status) => status.nodes.iter().map(|node| node.leads).collect(),
         Err(_) => Vec::new(),
     };

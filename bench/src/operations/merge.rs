@@ -73,7 +73,7 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
 
     policy.split_bytes = 0;
     policy.merge_after_seconds = 1;
-    client.set_policy(policy).wait()?;
+    client.admin().set_policy(policy).wait()?;
     let (after, tally) = traffic.during(options.rate, || await_shards(&client, "merging", 1));
     let shards_after = after.map_err(failed)?.shards;
     let seconds = traffic.seconds();
@@ -107,10 +107,10 @@ fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Er
     let client = client.exactly_once().with_timeout(Duration::from_secs(60));
     let rows = shards * ROWS_PER_SHARD;
     let keys = || (0..rows).map(|row| row.reverse_bits().to_be_bytes());
-    let mut policy = client.cluster().wait()?.policy;
+    let mut policy = client.admin().status().wait()?.policy;
     let progress = Progress::new("growing", rows.into());
     policy.split_bytes = SPLIT_BYTES;
-    client.set_policy(policy).wait()?;
+    client.admin().set_policy(policy).wait()?;
     for (done, key) in (0..).zip(keys()) {
         client.put_blocking(key, vec![7; ROW_BYTES])?;
         progress.at(done, String::new);
@@ -127,7 +127,7 @@ fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, 
     let mut shards = 0;
     let mut changed_at = Instant::now();
     loop {
-        let cluster = client.cluster().wait()?;
+        let cluster = client.admin().status().wait()?;
         if cluster.shards <= few
             || changed_at.elapsed() >= if cluster.is_settled { STABLE_FOR } else { 12 * STABLE_FOR }
         {

@@ -145,7 +145,7 @@ fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchErr
         samples.push([during, with_probes(client, boundary, || thread::sleep(began.elapsed()))?.1]);
         progress.at(number.into(), String::new);
     }
-    progress.finish(&format!("{} shards", client.shards().len()));
+    progress.finish(&format!("{} shards", client.admin().shards().len()));
     Ok(samples)
 }
 

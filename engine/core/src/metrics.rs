@@ -15,7 +15,6 @@ use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -40,10 +39,7 @@ macro_rules! combined {
 }
 
 macro_rules! numbers {
-    (
-        released { $($(#[doc = $doc:literal])* $kind:ident $name:ident,)* }
-        added { $($(#[doc = $added_doc:literal])* $added_kind:ident $added:ident,)* }
-    ) => {
+    ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
         /// The metrics of one core. Counters only increase, and gauges can also decrease.
         #[derive(Default)]
         pub struct CoreMetrics {
@@ -60,52 +56,22 @@ macro_rules! numbers {
             pub failure: OnceLock<String>,
             /// A message for the operator while the node has no replicas. Only core 0 sets it.
             pub notice: Mutex<Option<Notice>>,
-        }
-
-        /// The metrics of a core that were added after release 0.2.0. [`CoreMetrics`] dereferences to this type, so
-        /// they can be accessed like its own fields.
-        #[derive(Default)]
-        #[non_exhaustive]
-        pub struct AddedMetrics {
-            $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
             /// Incremented at every change to [`CoreMetrics::leaders`].
             pub leader_changes: AtomicU64,
             /// When the core last did its periodic work.
-            #[doc(hidden)]
             pub alive_at: AtomicU64,
             /// The replicas that were most recently found to be corrupt, each with the reason.
-            #[doc(hidden)]
             pub corruption_found: Mutex<Vec<(ShardId, String)>>,
             /// Keys that have remained locked in the shards that this core leads.
-            #[doc(hidden)]
             pub locked_keys: Mutex<Vec<LockedKey>>,
             /// Keys on which transactions have recently queued, and how often.
-            #[doc(hidden)]
             pub contended_keys: Mutex<Vec<ContendedKey>>,
-            #[doc(hidden)]
+            /// The load that the core last reported to the leader balancer.
             pub load: Mutex<CoreLoad>,
             /// For each shard without a replica on this node, the node to which this core forwards its requests.
-            #[doc(hidden)]
             pub forwards_to: Mutex<BTreeMap<ShardId, NodeId>>,
         }
 
-        totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
-    };
-}
-
-/// Applications can construct a [`CoreMetrics`] with a struct literal, so adding a field would break them. Newer
-/// metrics are therefore stored in a private field of one of its members, and are reached through this
-/// implementation.
-impl Deref for CoreMetrics {
-    type Target = AddedMetrics;
-
-    fn deref(&self) -> &AddedMetrics {
-        &self.turn_lengths.added
-    }
-}
-
-macro_rules! totals {
-    ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
         /// The metrics of a node at one moment, combined over all its cores.
         #[derive(Clone, Debug)]
         #[non_exhaustive]
@@ -135,6 +101,7 @@ macro_rules! totals {
             }
 
             /// Reads the metrics of the given cores and combines them.
+            #[doc(hidden)]
             pub fn sum<'a>(cores: impl IntoIterator<Item = &'a CoreMetrics>) -> Self {
                 let mut sum = Self {
                     $($name: 0,)*
@@ -156,162 +123,157 @@ macro_rules! totals {
 }
 
 numbers! {
-    released {
-        /// Requests accepted from this node's clients, including reads that no core has to handle.
-        counter requests,
-        /// Requests currently in flight.
-        gauge requests_pending,
-        /// Requests rejected because a limit was reached.
-        counter busy,
-        /// Requests forwarded to another node.
-        counter forwarded,
-        /// Commands proposed to the leaders on this node.
-        counter proposals,
-        /// Entries that became committed on this node's replicas.
-        counter commits,
-        /// Entries applied to this node's state machines.
-        counter applied,
-        /// Replicas that are stalled: they are not applying committed entries, or cannot continue until a restart.
-        gauge replicas_standing,
-        /// Elections started by this node's replicas.
-        counter elections,
-        /// Elections started by this node's replicas for a leadership transfer, either to stop the leader's node or to
-        /// balance leaders.
-        counter hand_overs,
-        /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
-        counter dumps_installed,
-        /// Flushes postponed by a second because SSTables were waiting for compaction.
-        counter flushes_postponed,
-        /// Linearizable gets and pages of scans served.
-        counter reads,
-        /// ReadIndex rounds that confirmed linearizable reads.
-        counter read_rounds,
-        /// Times that a core gave up leadership because its WAL's disk was unresponsive.
-        counter wal_stuck,
-        /// WAL frames written: each is one synced write.
-        counter wal_writes,
-        /// Bytes of WAL frames written.
-        counter wal_bytes,
-        /// Log entries in WAL frames written.
-        counter wal_entries,
-        /// Bytes queued for writing to the WAL.
-        gauge wal_queued_bytes,
-        /// Free bytes on the disk of the data directory.
-        gauge disk_free_bytes,
-        /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
-        /// accepted.
-        highest disk_full,
-        /// Bytes of WAL segment files.
-        gauge wal_disk_bytes,
-        /// Bytes of Raft logs held in memory.
-        gauge log_memory_bytes,
-        /// Bytes in memory that are not yet in SSTables, or that readers of an older state still hold.
-        gauge write_buffer_bytes,
-        /// Frames sent to peers.
-        counter frames_sent,
-        /// Bytes of frames sent to peers.
-        counter bytes_sent,
-        /// Frames received from peers.
-        counter frames_received,
-        /// Raft messages rejected because no correct replica would send them, which indicates a faulty peer.
-        counter messages_refused,
-        /// Responses to forwarded requests that were rejected because they do not match the request, which indicates a
-        /// faulty peer.
-        counter answers_refused,
-        /// Frames dropped because a peer's send queue was full.
-        counter frames_dropped,
-        /// Times that a file or connection had to wait because the process had run out of file descriptors.
-        counter descriptors_lacked,
-        /// Event loop iterations (turns) of all cores.
-        counter turns,
-    }
-    added {
-        /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
-        /// support.
-        counter support_lapses,
-        /// Support epochs of other cores. A new epoch begins when a core starts or votes against a leader on this node.
-        counter support_epochs,
-        /// Shards led by this node that send their own heartbeats, because something is waiting for their followers or
-        /// a member runs an older release.
-        gauge groups_retrying,
-        /// Shards led by this node that have a follower that is not yet up to date.
-        gauge groups_settling,
-        /// Cores that yield leadership to other nodes, because their disk, write buffer or log stays full, or their
-        /// file calls hang or keep failing.
-        gauge cores_unfit,
-        /// Writes whose responses were delayed because flushes or compactions had fallen behind.
-        counter writes_slowed,
-        /// Replicas with a corrupt or missing file, or with incorrect rows. They also count as stalled.
-        gauge replicas_damaged,
-        /// Replicas whose files currently fail with I/O errors. They are not replaced, and count as stalled, too.
-        gauge replicas_with_io_errors,
-        /// Times that a follower had lost entries that it had acknowledged. The log output names the follower.
-        counter follower_log_losses,
-        /// Corrupt replicas that were replaced with a leader's snapshot.
-        counter replicas_repaired,
-        /// Bytes of memory holding the results of exactly-once writes.
-        gauge session_bytes,
-        /// Times that a replica here took part in a comparison of its shard's rows, by the scrub or by `floe check`.
-        counter replicas_checked,
-        /// Replicas whose rows differed from others at the last comparison, and that aren't being replaced.
-        gauge replicas_differing,
-        /// Transactions and batches across shards that this node has committed as their coordinator.
-        counter transaction_commits,
-        /// Commits whose conditions failed, and transactional reads that found that an earlier read had changed.
-        counter transaction_conflicts,
-        /// Attempts that `transact` retried after a conflict. Each is counted by the leader that serves its first read.
-        counter transaction_retries,
-        /// Commits that this node retried as their coordinator, after a lock, a claim, a pause or a split.
-        counter commit_retries,
-        /// Cross-shard snapshots for which this node holds views.
-        gauge snapshots_held,
-        /// Estimated bytes of overwritten or flushed rows that snapshot views keep in memory.
-        gauge snapshot_view_bytes,
-        /// Bytes of recent changes that replicas keep for watches.
-        gauge watch_buffer_bytes,
-        /// Gaps (missed changes) reported to watches by the shards that this node leads.
-        counter watch_gaps,
-        /// Expired rows deleted by this node. Sum it over all nodes.
-        counter ttl_deleted_rows,
-        /// How long the oldest expired rows have been waiting for deletion. Only the meta shard's leader reports it.
-        highest ttl_overdue_seconds,
-        /// Prepared transaction parts that hold locks in the shards that this node leads.
-        gauge prepared_parts,
-        /// Age of the oldest lock in the shards that this node leads, in steps of about 100 ms.
-        highest oldest_lock_age_milliseconds,
-        /// Bytes of prepared parts and commit records, in all replicas.
-        gauge lock_table_bytes,
-        /// Requests that wait for a lock, a claim, or a snapshot's pause.
-        gauge requests_blocked,
-        /// Remote clients that count against `clients_max`.
-        gauge clients,
-        /// Bytes of SSTables written by flushes.
-        counter store_flushed_bytes,
-        /// Bytes of SSTables written by compactions.
-        counter store_merged_bytes,
-        /// Compactions that failed and will be retried.
-        counter store_merges_failed,
-        /// Bytes of rows whose compaction is due or in progress.
-        gauge store_backlog_bytes,
-        /// Bytes of all SSTable files, including their indexes and filters.
-        gauge store_disk_bytes,
-        /// Highest number of sorted runs in any shard. At 30, that shard's flushes stall.
-        highest store_runs_max,
-        /// Bytes of rows, filters and indexes in the block cache.
-        gauge store_cache_bytes,
-        /// Block cache hits. Filters and indexes that are kept with their tables are not counted.
-        counter store_cache_hits,
-        /// Block cache misses.
-        counter store_cache_misses,
-        /// Gets and pages, linearizable or stale, that were served from a published view without a request to a core.
-        counter view_reads,
-        /// Flushes of a shard's memtables to SSTables.
-        counter store_flushes,
-        /// Compactions that have finished.
-        counter store_compactions,
-        /// Times that a small memtable was saved inside its shard's snapshot instead of being flushed.
-        counter store_checkpoints,
-    }
+    /// Requests accepted from this node's clients, including reads that no core has to handle.
+    counter requests,
+    /// Requests currently in flight.
+    gauge requests_pending,
+    /// Requests rejected because a limit was reached.
+    counter busy,
+    /// Requests forwarded to another node.
+    counter forwarded,
+    /// Commands proposed to the leaders on this node.
+    counter proposals,
+    /// Entries that became committed on this node's replicas.
+    counter commits,
+    /// Entries applied to this node's state machines.
+    counter applied,
+    /// Replicas that are stalled: they are not applying committed entries, or cannot continue until a restart.
+    gauge replicas_standing,
+    /// Elections started by this node's replicas.
+    counter elections,
+    /// Elections started by this node's replicas for a leadership transfer, either to stop the leader's node or to
+    /// balance leaders.
+    counter hand_overs,
+    /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
+    counter dumps_installed,
+    /// Flushes postponed by a second because SSTables were waiting for compaction.
+    counter flushes_postponed,
+    /// Linearizable gets and pages of scans served.
+    counter reads,
+    /// ReadIndex rounds that confirmed linearizable reads.
+    counter read_rounds,
+    /// Times that a core gave up leadership because its WAL's disk was unresponsive.
+    counter wal_stuck,
+    /// WAL frames written: each is one synced write.
+    counter wal_writes,
+    /// Bytes of WAL frames written.
+    counter wal_bytes,
+    /// Log entries in WAL frames written.
+    counter wal_entries,
+    /// Bytes queued for writing to the WAL.
+    gauge wal_queued_bytes,
+    /// Free bytes on the disk of the data directory.
+    gauge disk_free_bytes,
+    /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
+    /// accepted.
+    highest disk_full,
+    /// Bytes of WAL segment files.
+    gauge wal_disk_bytes,
+    /// Bytes of Raft logs held in memory.
+    gauge log_memory_bytes,
+    /// Bytes in memory that are not yet in SSTables, or that readers of an older state still hold.
+    gauge write_buffer_bytes,
+    /// Frames sent to peers.
+    counter frames_sent,
+    /// Bytes of frames sent to peers.
+    counter bytes_sent,
+    /// Frames received from peers.
+    counter frames_received,
+    /// Raft messages rejected because no correct replica would send them, which indicates a faulty peer.
+    counter messages_refused,
+    /// Responses to forwarded requests that were rejected because they do not match the request, which indicates a
+    /// faulty peer.
+    counter answers_refused,
+    /// Frames dropped because a peer's send queue was full.
+    counter frames_dropped,
+    /// Times that a file or connection had to wait because the process had run out of file descriptors.
+    counter descriptors_lacked,
+    /// Event loop iterations (turns) of all cores.
+    counter turns,
+    /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
+    /// support.
+    counter support_lapses,
+    /// Support epochs of other cores. A new epoch begins when a core starts or votes against a leader on this node.
+    counter support_epochs,
+    /// Shards led by this node that send their own heartbeats, because something is waiting for their followers.
+    gauge groups_retrying,
+    /// Shards led by this node that have a follower that is not yet up to date.
+    gauge groups_settling,
+    /// Cores that yield leadership to other nodes, because their disk, write buffer or log stays full, or their
+    /// file calls hang or keep failing.
+    gauge cores_unfit,
+    /// Writes whose responses were delayed because flushes or compactions had fallen behind.
+    counter writes_slowed,
+    /// Replicas with a corrupt or missing file, or with incorrect rows. They also count as stalled.
+    gauge replicas_damaged,
+    /// Replicas whose files currently fail with I/O errors. They are not replaced, and count as stalled, too.
+    gauge replicas_with_io_errors,
+    /// Times that a follower had lost entries that it had acknowledged. The log output names the follower.
+    counter follower_log_losses,
+    /// Corrupt replicas that were replaced with a leader's snapshot.
+    counter replicas_repaired,
+    /// Bytes of memory holding the results of exactly-once writes.
+    gauge session_bytes,
+    /// Times that a replica here took part in a comparison of its shard's rows, by the scrub or by `floe check`.
+    counter replicas_checked,
+    /// Replicas whose rows differed from others at the last comparison, and that aren't being replaced.
+    gauge replicas_differing,
+    /// Transactions and batches across shards that this node has committed as their coordinator.
+    counter transaction_commits,
+    /// Commits whose conditions failed, and transactional reads that found that an earlier read had changed.
+    counter transaction_conflicts,
+    /// Attempts that `transact` retried after a conflict. Each is counted by the leader that serves its first read.
+    counter transaction_retries,
+    /// Commits that this node retried as their coordinator, after a lock, a claim, a pause or a split.
+    counter commit_retries,
+    /// Cross-shard snapshots for which this node holds views.
+    gauge snapshots_held,
+    /// Estimated bytes of overwritten or flushed rows that snapshot views keep in memory.
+    gauge snapshot_view_bytes,
+    /// Bytes of recent changes that replicas keep for watches.
+    gauge watch_buffer_bytes,
+    /// Gaps (missed changes) reported to watches by the shards that this node leads.
+    counter watch_gaps,
+    /// Expired rows deleted by this node. Sum it over all nodes.
+    counter ttl_deleted_rows,
+    /// How long the oldest expired rows have been waiting for deletion. Only the meta shard's leader reports it.
+    highest ttl_overdue_seconds,
+    /// Prepared transaction parts that hold locks in the shards that this node leads.
+    gauge prepared_parts,
+    /// Age of the oldest lock in the shards that this node leads, in steps of about 100 ms.
+    highest oldest_lock_age_milliseconds,
+    /// Bytes of prepared parts and commit records, in all replicas.
+    gauge lock_table_bytes,
+    /// Requests that wait for a lock, a claim, or a snapshot's pause.
+    gauge requests_blocked,
+    /// Remote clients that count against `clients_max`.
+    gauge clients,
+    /// Bytes of SSTables written by flushes.
+    counter store_flushed_bytes,
+    /// Bytes of SSTables written by compactions.
+    counter store_merged_bytes,
+    /// Compactions that failed and will be retried.
+    counter store_merges_failed,
+    /// Bytes of rows whose compaction is due or in progress.
+    gauge store_backlog_bytes,
+    /// Bytes of all SSTable files, including their indexes and filters.
+    gauge store_disk_bytes,
+    /// Highest number of sorted runs in any shard. At 30, that shard's flushes stall.
+    highest store_runs_max,
+    /// Bytes of rows, filters and indexes in the block cache.
+    gauge store_cache_bytes,
+    /// Block cache hits. Filters and indexes that are kept with their tables are not counted.
+    counter store_cache_hits,
+    /// Block cache misses.
+    counter store_cache_misses,
+    /// Gets and pages, linearizable or stale, that were served from a published view without a request to a core.
+    counter view_reads,
+    /// Flushes of a shard's memtables to SSTables.
+    counter store_flushes,
+    /// Compactions that have finished.
+    counter store_compactions,
+    /// Times that a small memtable was saved inside its shard's snapshot instead of being flushed.
+    counter store_checkpoints,
 }
 
 /// The reads that a node has served from published views. They bypass the cores, and so are in no [`CoreMetrics`].
@@ -357,7 +319,7 @@ impl ViewReads {
     }
 }
 
-/// The upper bounds, in nanoseconds, of the buckets of `TurnLengths`. One more bucket counts all longer turns. For
+/// The upper bounds, in nanoseconds, of the buckets of [`TurnsCounted`]. One more bucket counts all longer turns. For
 /// comparison, with the default settings a leader is expected to be heard from every 30 ms, and is replaced after
 /// 150 to 300 ms of silence.
 pub const TURN_BOUNDS_NS: [u64; 9] = [
@@ -379,14 +341,9 @@ const TURN_BUCKETS: usize = TURN_BOUNDS_NS.len() + 1;
 pub struct TurnLengths {
     counts: [AtomicU64; TURN_BUCKETS],
     sum_ns: AtomicU64,
-    /// Unrelated to turns; see the `Deref` of [`CoreMetrics`].
-    added: AddedMetrics,
 }
 
-// The type was released with this auto trait, so it must keep it. Its methods never touch the mutexes in `added`.
-impl std::panic::RefUnwindSafe for TurnLengths {}
-
-/// A reading of [`TurnLengths`].
+/// How long the turns of one core have taken. A turn is one iteration of the core's event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TurnsCounted {

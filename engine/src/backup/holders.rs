@@ -159,7 +159,7 @@ impl CheckpointHolders {
     }
 
     fn has_left(&self, node: u64) -> bool {
-        self.client.cluster().wait().is_ok_and(|cluster| {
+        self.client.admin().status().wait().is_ok_and(|cluster| {
             cluster
                 .node(node)
                 .is_none_or(|status| matches!(status.state, NodeState::Gone | NodeState::Evicted))

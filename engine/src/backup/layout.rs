@@ -63,13 +63,13 @@ pub(super) fn restore_layout(
     reporter.begin("splitting", wanted.len() + 1);
     let is_allowed = |key: &&[u8]| !cluster.pins.iter().any(|pin| forbids_split(pin, key));
     for keys in in_request_batches(wanted.iter().copied().filter(is_allowed)) {
-        reporter.retry(|| client.split_all_blocking(&keys))?;
+        reporter.retry(|| client.admin().split_all_blocking(&keys))?;
         reporter.add(keys.len(), 0);
     }
 
     let pins = set_pins(client, manifest, range, &cluster.pins, reporter)?;
     // The cluster may already have boundaries inside a restored pin that forbids splits. Try to merge them away.
-    let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.shards() };
+    let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.admin().shards() };
     for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
         let Some(pin) = pins.iter().find(|pin| forbids_split(pin, key)) else { continue };
         // A merge would lock out older releases, and that decision belongs to the operator.
@@ -107,7 +107,7 @@ fn set_pins<'a>(
                 "the cluster keeps its pin {own}; the backup has {pin}, which `floe pin` can set"
             ));
         } else if span.is_within(range) {
-            match rejection_reason(reporter.retry(|| client.pin(pin.clone()).wait()))? {
+            match rejection_reason(reporter.retry(|| client.admin().pin(pin.clone()).wait()))? {
                 Some(why) => reporter.progress.refused_pins.push(format!("{pin}: {why}")),
                 None => set.push(pin),
             }

@@ -86,7 +86,7 @@ pub fn restore(
             .collect::<Result<_, _>>()?;
     }
 
-    let cluster = reporter.retry(|| client.cluster().wait())?;
+    let cluster = reporter.retry(|| client.admin().status().wait())?;
     if cluster.version.has(ClusterFeature::VersionFloors) {
         match versions::raise(client, &manifest, &range, &mut reporter) {
             // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.

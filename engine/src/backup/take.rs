@@ -38,7 +38,7 @@ pub(super) fn take_checkpoints(
     reporter.begin("taking a snapshot", 0);
     let began = clock::now();
     let mut shards = reporter.retry(|| {
-        let cluster = client.cluster().wait()?;
+        let cluster = client.admin().status().wait()?;
         holders.add_running_nodes(&cluster);
         // Release any checkpoints left by an earlier attempt.
         holders.release_all();
@@ -62,7 +62,7 @@ pub(super) fn take_checkpoints(
         shard.span = span.ok_or_else(|| read_failure(Reply::MISMATCHED))?.into();
     }
 
-    let cluster = reporter.retry(|| client.cluster().wait())?;
+    let cluster = reporter.retry(|| client.admin().status().wait())?;
     manifest.format = Format::Plain;
     manifest.pins = cluster.pins;
     if cluster.version.has(ClusterFeature::CompressedBackups) {
@@ -83,7 +83,8 @@ pub(super) fn take_checkpoints(
 
 fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<HeldView>> {
     let caller = client.caller();
-    let bytes: usize = client.shards().iter().map(|(_, range)| range.start.len() + range.end.len()).sum();
+    let bytes: usize =
+        client.admin().shards().iter().map(|(_, range)| range.start.len() + range.end.len()).sum();
     let deadline =
         caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS + bytes as u64 * TIMEOUT_PER_BYTE_NS);
     let request = caller.request_snapshot(vec![manifest.range.clone()], Some(manifest.id), deadline);
@@ -94,7 +95,7 @@ fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<He
 
 /// Diagnoses a snapshot timeout by reading one key from each shard.
 fn diagnose_timeout(client: &Client, range: &KeyRange) -> ReadError {
-    for batch in client.shards().chunks(PROBES_MAX) {
+    for batch in client.admin().shards().chunks(PROBES_MAX) {
         let reads = Vec::from_iter(batch.iter().filter_map(|(shard, keys)| {
             let first = Span::from(keys.clone()).clip(range)?.start.max("\0".into());
             Some((shard.0, client.get(first)))

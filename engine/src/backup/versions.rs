@@ -36,7 +36,7 @@ pub(super) fn raise(
     let floor = now_us.max(highest.saturating_add(VERSION_JUMP + age_us));
     let mut next = range.start.clone();
     // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
-    if reporter.retry(|| client.cluster().wait())?.version.has(ClusterFeature::RecordedVersionFloors) {
+    if reporter.retry(|| client.admin().status().wait())?.version.has(ClusterFeature::RecordedVersionFloors) {
         match reporter.retry(|| client.record_versions(floor).wait()) {
             // Such a role cannot raise a shard's versions either, and the first request below reports that.
             Err(BackupError::Cluster(ClusterError::Denied(_))) => {}

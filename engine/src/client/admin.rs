@@ -62,6 +62,22 @@ impl Client {
         Admin { client: self.clone() }
     }
 
+    /// Shorthand for [`Admin::split`].
+    ///
+    /// # Errors
+    /// The same as for that method.
+    pub async fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.admin().split(key).await
+    }
+
+    /// Shorthand for [`Admin::split_blocking`].
+    ///
+    /// # Errors
+    /// The same as for that method.
+    pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.admin().split_blocking(key)
+    }
+
     /// A connector for contacting individual nodes of this client's cluster.
     pub(super) fn connector(&self) -> Result<Connector, ClusterError> {
         match &self.backend {

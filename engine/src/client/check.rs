@@ -131,7 +131,7 @@ pub(super) fn run(
     options: &CheckOptions,
     progress: &mut dyn FnMut(&CheckReport),
 ) -> Result<CheckReport, ClusterError> {
-    let version = client.cluster().wait()?.version;
+    let version = client.admin().status().wait()?.version;
     if !version.has(ClusterFeature::ConsistencyChecks) {
         return Err(ClusterError::Refused(format!(
             "the cluster's version is {version}, which does not support checks: upgrade all nodes, then run `floe \
@@ -167,8 +167,8 @@ impl ConsistencyCheck<'_> {
         }
         let until = clock::now() + TIMEOUT_NS;
         loop {
-            let listed = self.client.cluster().wait()?.shards;
-            let known = self.client.shards();
+            let listed = self.client.admin().status().wait()?.shards;
+            let known = self.client.admin().shards();
             if known.len() as u64 >= listed {
                 return Ok(known.into_iter().map(|(shard, _)| shard).chain([ShardId::META]).collect());
             }
@@ -186,7 +186,7 @@ impl ConsistencyCheck<'_> {
         let mut nodes = CheckedNodes::new(self.client)?;
         let mut batch = BTreeMap::new();
         for (at, &shard) in shards.iter().enumerate() {
-            match self.client.explain(shard).wait() {
+            match self.client.admin().explain(shard).wait() {
                 // The shard has been merged into its neighbour.
                 Err(ClusterError::Refused(_)) if self.options.shards.is_empty() => {
                     self.report.shards_total -= 1

@@ -59,7 +59,8 @@ pub(super) fn run(
         _ => connector.for_node(NodeId(node)).ask_to_compact(address, order.clone(), REQUEST_TIMEOUT),
     };
 
-    let nodes = client.cluster().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
+    let nodes =
+        client.admin().status().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
     let mut nodes =
         BTreeMap::from_iter(nodes.map(|node| ((node.node, node.address), CompactionProgress::default())));
     loop {

@@ -29,7 +29,6 @@
 //! - Callers are woken without any lock held.
 
 mod call;
-mod compat;
 mod connector;
 mod error;
 mod identity;
@@ -49,10 +48,6 @@ mod usage;
 #[cfg(test)]
 mod tests;
 
-pub use compat::{
-    ask_cluster, ask_map, ask_notice, ask_settings, ask_status, ask_to_forget_store, ask_to_tune,
-    connect_to_administer,
-};
 pub use connector::Connector;
 pub use error::ConnectError;
 

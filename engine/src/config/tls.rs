@@ -23,8 +23,7 @@ pub(super) struct TlsFile(Option<PathBuf>);
 
 impl Value for TlsFile {
     fn set(&mut self, text: &str, _: Unit) -> Result<(), ValueError> {
-        // Configuration files printed by earlier releases use "auto" instead of "off".
-        self.0 = (!["off", "auto"].contains(&text)).then(|| text.into());
+        self.0 = (text != "off").then(|| text.into());
         Ok(())
     }
 

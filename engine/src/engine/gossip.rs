@@ -85,7 +85,7 @@ mod tests {
     fn lost_node_list_blocks_startup_only_if_it_is_from_the_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
-        open().unwrap().client().cluster().wait().unwrap();
+        open().unwrap().client().admin().status().wait().unwrap();
         let dir = DataPath::open_root(dir.path()).unwrap();
         let own = notes::read(&dir, notes::REGISTRY_COPY).unwrap().unwrap().origin;
         for origin in [own ^ 1, own] {

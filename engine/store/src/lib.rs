@@ -71,8 +71,4 @@ pub use salvage::salvage;
 pub use settings::{Compaction, Compression, Formats, LsmSettings};
 pub use stores::{BackgroundGuard, StoreMetrics, Stores};
 pub use transfer::manifest;
-
-/// The name that release 0.1.0 exposed.
-#[doc(hidden)]
-pub type Janitor = BackgroundGuard;
 pub use tree::{Corruption, tables_of_tree};

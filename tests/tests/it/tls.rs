@@ -115,7 +115,11 @@ fn node_joins_only_under_the_id_in_its_certificate() {
     };
     let early = join("2", ca.node(3)).err().unwrap();
     assert!(early.contains("the next node gets number 2") && early.contains("`floe cert node 2`"), "{early}");
-    assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "the rejected node must not be registered");
+    assert_eq!(
+        client.admin().status().wait().unwrap().nodes.len(),
+        1,
+        "the rejected node must not be registered"
+    );
     let second = join("2", ca.node(2)).unwrap();
     let third = join("3", ca.node(3)).unwrap();
     await_settled(&client, 3);

@@ -1,8 +1,8 @@
 //! A [`Footprint`] records everything that a benchmark changes in an existing cluster, and can undo it.
 
 use super::{REQUEST_TIMEOUT, SETUP_TIMEOUT, shards};
+use floe::cli::rows::escape;
 use floe::remote::Connector;
-use floe::rows::escape;
 use floe::{Bytes, Client, ClusterError, ClusterVersion, KeyRange};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -117,10 +117,10 @@ fn move_shard(
     mut on_poll: impl FnMut() -> Result<(), BenchError>,
 ) -> Result<f64, BenchError> {
     let began = Instant::now();
-    client.move_replica_blocking(ShardId(1), NodeId(from), NodeId(to))?;
+    client.admin().move_replica_blocking(ShardId(1), NodeId(from), NodeId(to))?;
     loop {
         on_poll()?;
-        match client.explain(ShardId(1)).wait()? {
+        match client.admin().explain(ShardId(1)).wait()? {
             shard if shard.voters == [to] => return Ok(began.elapsed().as_secs_f64()),
             shard if shard.moving.is_none() => {
                 return Err(BenchError::Command { message: format!("the shard did not move: {shard:?}") });

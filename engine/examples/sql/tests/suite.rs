@@ -50,7 +50,7 @@ fn spread_leaders(client: &Client) {
     for (shard, _) in client.admin().shards() {
         let leader = NodeId((shard.0 - 1) % 3 + 1);
         assert!(
-            (0..100).any(|_| client.transfer_leadership_blocking(shard, leader).is_ok()),
+            (0..100).any(|_| client.admin().transfer_leadership(shard, leader).wait().is_ok()),
             "the leadership of {shard} cannot be transferred"
         );
     }

@@ -5,7 +5,7 @@
 //! whereas a value argument is taken literally.
 
 use clap::Args;
-use floe::rows::{escape, from_hex, hex, unescape};
+use floe::cli::rows::{escape, from_hex, hex, unescape};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 

@@ -26,7 +26,7 @@ pub(super) struct CheckedNodes<'a> {
 impl<'a> CheckedNodes<'a> {
     pub fn new(client: &'a Client) -> Result<Self, ClusterError> {
         let addresses =
-            client.cluster().wait()?.nodes.into_iter().map(|node| (node.node, node.address)).collect();
+            client.admin().status().wait()?.nodes.into_iter().map(|node| (node.node, node.address)).collect();
         Ok(Self { client, addresses, check: 0, failed: BTreeMap::new() })
     }
 

@@ -143,12 +143,13 @@ fn every_kind_of_call_is_routed_when_the_map_exceeds_a_frame() {
     assert_eq!(parted, Err(WriteError::SpansShards { boundary: Bytes::from_static(b"\xC0\0") }));
     test_node.client().write_blocking(WriteBatch::new().delete_range(IN_THIRD, "")).unwrap();
     assert_eq!(keys(upper()), [IN_FOURTH], "an empty end is the end of the shard");
-    test_node.client().transfer_leadership_blocking(ShardId(4), NodeId(1)).unwrap();
-    let unknown = |client: &Client| client.transfer_leadership_blocking(ShardId(99), NodeId(1)).unwrap_err();
+    test_node.client().admin().transfer_leadership(ShardId(4), NodeId(1)).wait().unwrap();
+    let unknown =
+        |client: &Client| client.admin().transfer_leadership(ShardId(99), NodeId(1)).wait().unwrap_err();
     assert_eq!(unknown(&test_node.client()), unknown(&here));
 
-    assert!(test_node.client().shards() == here.shards());
-    let map = ask_map(test_node.address(), HANG_TIMEOUT).unwrap();
+    assert!(test_node.client().admin().shards() == here.admin().shards());
+    let map = Connector::default().ask_map(test_node.address(), HANG_TIMEOUT).unwrap();
     assert!(map.shards.iter().map(Vec::len).sum::<usize>() > FRAME_BYTES_MAX);
     assert!(
         map.shards.iter().cloned().eq(here.routing_table().map().iter().map(|shard| shard.encode().to_vec()))
@@ -168,7 +169,7 @@ fn older_client_gets_the_whole_map_or_is_told_to_upgrade_if_it_is_too_large() {
     let fitting = TestNode::new(750, KEY_BYTES_MAX);
     assert_eq!(connect(&fitting, 5), Ok(()));
     let Ok(Info::Map(whole)) = ask(&fitting, 0) else { panic!("no map") };
-    let paged = ask_map(fitting.address(), HANG_TIMEOUT).unwrap();
+    let paged = Connector::default().ask_map(fitting.address(), HANG_TIMEOUT).unwrap();
     assert!((whole.version, whole.shards, whole.addresses) == (paged.version, paged.shards, paged.addresses));
 
     let large = TestNode::new(800, KEY_BYTES_MAX);

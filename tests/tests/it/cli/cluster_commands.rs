@@ -138,7 +138,7 @@ fn metrics_and_health_are_served_at_the_metrics_address() {
     for name in named_in_table("operating.md").filter(|name| name.starts_with("floe_")) {
         assert!(page.contains(&format!("# TYPE {name} ")), "the guide names {name}: {page}");
     }
-    let requests = page.lines().find_map(|line| line.strip_prefix("floe_requests ")).unwrap();
+    let requests = page.lines().find_map(|line| line.strip_prefix("floe_requests_total ")).unwrap();
     assert!(requests.parse::<u64>().unwrap() >= 5, "{page}");
     let turns = |of: &str| -> u64 {
         let line =

@@ -75,9 +75,10 @@ fn status_fails_while_a_drain_is_stuck_and_suggests_cancelling_it() {
     let first = floe::Engine::open(small(config)).unwrap();
     let second = join(dir.path(), "2", &first);
     await_settled(&first.client(), 2);
-    first.client().drain(second.node()).wait().unwrap();
-    let stuck =
-        || Vec::from_iter(first.client().stuck_orders().wait().unwrap().iter().map(|stuck| stuck.order));
+    first.client().admin().drain(second.node()).wait().unwrap();
+    let stuck = || {
+        Vec::from_iter(first.client().admin().stuck_orders().wait().unwrap().iter().map(|stuck| stuck.order))
+    };
     await_cluster(&first.client(), |_| stuck() == [floe::Order::Leave(2)]);
     let status = floe().args(["status", "--endpoints", &at]).output().unwrap();
     let why = String::from_utf8(status.stderr).unwrap();
@@ -109,7 +110,7 @@ fn move_and_split_can_be_cancelled_while_the_only_replica_is_down() {
     let short = client.with_timeout(std::time::Duration::from_millis(200));
     let ordered =
         await_cluster(&client, |cluster| cluster.splits_pending > 0 || short.split_blocking("P").is_ok());
-    client.move_replica_blocking(ShardId(2), NodeId(2), NodeId(3)).unwrap();
+    client.admin().move_replica_blocking(ShardId(2), NodeId(2), NodeId(3)).unwrap();
     stdout_of_line(&at, "cancel 1");
     stdout_of_line(&at, "cancel 2");
     let _second = join(dir.path(), "2", &first);

@@ -254,6 +254,7 @@ fn stale_export_prints_a_command_that_skips_lost_shards() {
         (succeeded, stderr) = shell(without.unwrap_or_else(|| panic!("{stderr}")));
         assert_eq!(succeeded, is_last, "{stderr}");
     }
-    let rows: String = left.iter().map(|key| format!("{}\tvalue\n", floe::rows::escape(&[*key]))).collect();
+    let rows: String =
+        left.iter().map(|key| format!("{}\tvalue\n", floe::cli::rows::escape(&[*key]))).collect();
     assert_eq!(fs::read_to_string(file).unwrap(), rows);
 }

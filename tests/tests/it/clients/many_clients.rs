@@ -48,8 +48,10 @@ fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
     const GETS: u64 = 100;
     let cluster = cluster_with(1, |node| node.set("cores", 1).set("shards", 1));
     // The node has one core, so the same client poller serves both clients.
-    let other =
-        floe::remote::connect_to_administer(&[cluster.address(1).to_owned()]).unwrap().with_timeout(GUARD);
+    let other = floe::remote::Connector::default()
+        .connect_to_administer(&[cluster.address(1).to_owned()])
+        .unwrap()
+        .with_timeout(GUARD);
     other.put_blocking("big", vec![7; 1 << 20]).unwrap();
     let get = |id| {
         let query = Query::Get { key: "big".into() };

@@ -2,7 +2,7 @@
 
 use crate::clients::remote::cluster;
 use crate::fixture::{GUARD, address, await_that, temp_dir};
-use floe::remote::ask_notice;
+use floe::remote::Connector;
 use floe::{Engine, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};
 use std::assert_matches;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn impossible_requests_fail_at_once_with_their_cause() {
 
         let change = |shard, node, to| {
             let changes = [MemberChange { node: NodeId(node), to }];
-            client.change_members_blocking(ShardId(shard), &changes, false)
+            client.admin().change_members(ShardId(shard), &changes, false).wait()
         };
         for (shard, node, to, why) in [
             (1, 9, Seat::Learner, "there is no n9; the cluster's nodes are n1, n2, n3, n4"),
@@ -36,7 +36,7 @@ fn impossible_requests_fail_at_once_with_their_cause() {
             }
             assert!(begun.elapsed() < AT_ONCE, "the rejection must not wait for the deadline: {why}");
         }
-        let refused = client.transfer_leadership_blocking(ShardId(1), NodeId(4)).unwrap_err();
+        let refused = client.admin().transfer_leadership(ShardId(1), NodeId(4)).wait().unwrap_err();
         assert_matches!(refused, TransferError::Refused(_), "{refused}");
     }
 }
@@ -49,7 +49,7 @@ fn node_missing_from_member_list_reports_it() {
     let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
     let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
     await_that("the node reports that it is not a member", || {
-        let notice = ask_notice(&own, GUARD).unwrap();
+        let notice = Connector::default().ask_notice(&own, GUARD).unwrap();
         notice.is_some_and(|notice| notice.text.contains("n4 is not one of this cluster's members, n1 n2 n3"))
     });
 }

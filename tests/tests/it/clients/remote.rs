@@ -2,7 +2,7 @@
 //! the nodes they look like any other.
 
 use crate::fixture::{GUARD, floe, start_cluster};
-use floe::remote::{ask_status, connect_to_administer};
+use floe::remote::Connector;
 use floe::testing::Cluster;
 use floe::transport::{Hello, HelloReply};
 use floe::{
@@ -138,7 +138,9 @@ fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
         let mut received_request = vec![0; map_request.len()];
         client.read_exact(&mut received_request).unwrap();
         // The map lists only this node, so that the client cannot find another.
-        let map = floe::remote::ask_map(&node.peer_addr().unwrap().to_string(), GUARD).unwrap();
+        let map = floe::remote::Connector::default()
+            .ask_map(&node.peer_addr().unwrap().to_string(), GUARD)
+            .unwrap();
         let alone = floe::MapInfo { nodes: vec![1], addresses: vec!["127.0.0.1:1".into()], ..map };
         client.write_all(&encode_info(&Info::Map(alone)).unwrap()).unwrap();
         // Close the connection after the first bytes of a request, which prove that the client has sent it.
@@ -254,9 +256,9 @@ fn idle_clients_do_not_lock_out_administrators() {
     }
     let admitted = floe().args(["admit", "1", "--endpoints", address]).output().unwrap();
     assert!(admitted.status.success(), "{admitted:?}");
-    assert_eq!(ask_status(address, GUARD).unwrap().shards.len(), 8);
-    let administrator = connect_to_administer(&[address.to_owned()]).unwrap();
-    administrator.transfer_leadership_blocking(ShardId(1), NodeId(1)).unwrap();
+    assert_eq!(Connector::default().ask_status(address, GUARD).unwrap().shards.len(), 8);
+    let administrator = Connector::default().connect_to_administer(&[address.to_owned()]).unwrap();
+    administrator.admin().transfer_leadership(ShardId(1), NodeId(1)).wait().unwrap();
     let client = administrator.with_timeout(Duration::from_millis(300));
     let error = client.put_blocking("k", "v").unwrap_err();
     assert_matches!(&error, WriteError::Unavailable(why) if why.contains("too many clients"), "{error}");
@@ -284,8 +286,11 @@ fn status_lists_replicas_and_connect_error_gives_advice() {
     let mut cluster = cluster(3);
     let client = Client::connect(&cluster.addresses()).unwrap();
     assert!(keys(64).all(|key| client.put_blocking(key, "value").is_ok()));
-    let statuses: Vec<_> =
-        cluster.addresses().into_iter().map(|address| ask_status(address, GUARD).unwrap()).collect();
+    let statuses: Vec<_> = cluster
+        .addresses()
+        .into_iter()
+        .map(|address| Connector::default().ask_status(address, GUARD).unwrap())
+        .collect();
     let leads: usize =
         statuses.iter().flat_map(|status| &status.shards).filter(|shard| shard.is_leader).count();
     assert_eq!(leads, 8, "each shard has a leader");

@@ -86,7 +86,7 @@ fn shard_moved_off_all_founders_is_reachable_through_a_founder() {
     assert_eq!(client.get_blocking("greeting").unwrap().as_deref(), Some(&b"hello"[..]));
     assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 2);
     let change = MemberChange { node: NodeId(1), to: Seat::Learner };
-    client.change_members(ShardId(1), &[change], false).wait().unwrap();
+    client.admin().change_members(ShardId(1), &[change], false).wait().unwrap();
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     let mut policy = await_settled(&first.client(), 3).policy;
     policy.dead_after = Duration::from_secs(1);
     policy.balance = Balance::RepairOnly;
-    first.client().set_policy(policy).wait().unwrap();
+    first.client().admin().set_policy(policy).wait().unwrap();
     drop(second);
     let others = ["4", "5", "6"].map(|name| join(dir, name, &third));
     let client = others[0].client();
@@ -70,7 +70,7 @@ fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     let second = Engine::open(second_config).unwrap();
     await_cluster(&client, |status| status.nodes[1].state == NodeState::Up && second.leaders().is_empty());
     verify_and_overwrite(&second.client(), 2);
-    client.move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
+    client.admin().move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
     await_settled(&client, 4);
     assert_eq!(Vec::from_iter(second.leaders().into_keys()), [ShardId(3)]);
 }
@@ -83,10 +83,11 @@ fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
     let first = Engine::open(founder_config(dir)).unwrap();
     let client = first.client();
     let at = first.address().unwrap();
-    let moved = |shard, from, to| client.move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));
+    let moved =
+        |shard, from, to| client.admin().move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));
     for (result, reason) in [
-        (client.drain(NodeId(1)).wait(), "is the last node"),
-        (client.drain(NodeId(9)).wait(), "there is no node 9"),
+        (client.admin().drain(NodeId(1)).wait(), "is the last node"),
+        (client.admin().drain(NodeId(9)).wait(), "there is no node 9"),
         (moved(9, 1, 2), "no shard 9"),
         (moved(2, 2, 1), "node 2 has no voting replica"),
         (moved(2, 1, 1), "node 1 has a replica"),

@@ -4,7 +4,7 @@ use crate::fixture::{
     GUARD, Node, Processes, address, await_cluster, await_that, client_at, copy_dir, run_line, temp_dir,
     verify_and_overwrite,
 };
-use floe::remote::{ask_map, ask_notice, ask_status};
+use floe::remote::Connector;
 use floe::{Client, ConnectError, NodeState, ScanOptions};
 use floe_core::protocol::incarnations::PeerIncarnations;
 use std::assert_matches;
@@ -39,7 +39,7 @@ fn start_at(node: &mut Node, address: &str) {
 /// Waits until the node at this address has replicas, and all of them are healthy and know a leader.
 fn await_participating(at: &str) {
     await_that("the node is participating", || {
-        let shards = ask_status(at, GUARD).unwrap().shards;
+        let shards = Connector::default().ask_status(at, GUARD).unwrap().shards;
         !shards.is_empty() && shards.iter().all(|shard| shard.leader > 0 && shard.fault.is_empty())
     });
 }
@@ -53,7 +53,7 @@ fn wiped_node_joins_with_new_id_at_its_old_address() {
     await_that("node 1 finds another node at the address of node 3", || {
         nodes[1].log().contains("n4 responds at this address")
     });
-    client_at(&at[0]).drain(floe::NodeId(3)).wait().unwrap();
+    client_at(&at[0]).admin().drain(floe::NodeId(3)).wait().unwrap();
     await_cluster(&client_at(&at[0]), |status| status.nodes[2].state == NodeState::Gone);
     await_participating(&at[2]);
 }
@@ -92,7 +92,10 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
         nodes[4].start();
     }
     await_that("the copy is rejected", || {
-        ask_notice(&elsewhere, GUARD).unwrap().is_some_and(|notice| notice.text.contains("older copy"))
+        Connector::default()
+            .ask_notice(&elsewhere, GUARD)
+            .unwrap()
+            .is_some_and(|notice| notice.text.contains("older copy"))
     });
     // The copy reports the rejection before it has persisted it. If it were killed in between, it would not be
     // rejected again, because no peer dials it while the original is connected.
@@ -104,7 +107,7 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
     nodes[3].start();
     await_participating(&at[2]);
     await_that("the cluster lists the address of the original", || {
-        ask_map(&at[0], GUARD).unwrap().addresses == at
+        Connector::default().ask_map(&at[0], GUARD).unwrap().addresses == at
     });
 
     nodes[4].options += " --recheck";
@@ -166,7 +169,7 @@ fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
         nodes[2].log().contains("reached n1 of another cluster")
     });
     for at in &a {
-        assert_eq!(ask_notice(at, GUARD).unwrap(), None);
+        assert_eq!(Connector::default().ask_notice(at, GUARD).unwrap(), None);
     }
 }
 

@@ -70,19 +70,19 @@ fn replayed_policy_and_pin_requests_have_no_effect() {
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(temp.path()) })).unwrap();
     let client = node.client();
     let wanted = await_settled(&client, 1).policy;
-    client.pin(RangePin::prefix("kept/")).wait().unwrap();
+    client.admin().pin(RangePin::prefix("kept/")).wait().unwrap();
     let sent = record(&node, |client| {
         let mut policy = wanted.clone();
         policy.moves_per_node += 1;
-        client.set_policy(policy).wait().unwrap();
-        client.pin(RangePin::prefix("gone/")).wait().unwrap();
-        client.unpin("kept/").wait().unwrap();
+        client.admin().set_policy(policy).wait().unwrap();
+        client.admin().pin(RangePin::prefix("gone/")).wait().unwrap();
+        client.admin().unpin("kept/").wait().unwrap();
     });
-    client.set_policy(wanted.clone()).wait().unwrap();
-    client.unpin("gone/").wait().unwrap();
-    client.pin(RangePin::prefix("kept/")).wait().unwrap();
+    client.admin().set_policy(wanted.clone()).wait().unwrap();
+    client.admin().unpin("gone/").wait().unwrap();
+    client.admin().pin(RangePin::prefix("kept/")).wait().unwrap();
     replay(&node, &sent);
-    let cluster = client.cluster().wait().unwrap();
+    let cluster = client.admin().status().wait().unwrap();
     assert_eq!((cluster.policy, cluster.pins), (wanted, vec![RangePin::prefix("kept/")]));
 }
 
@@ -95,14 +95,14 @@ fn replayed_request_does_not_revive_cancelled_drain() {
     let mut policy = await_settled(&client, 1).policy;
     policy.balance = Balance::Off;
     policy.replication = 1;
-    client.set_policy(policy).wait().unwrap();
+    client.admin().set_policy(policy).wait().unwrap();
     // With the second node stopped, the drain of the first cannot finish, and all requests go through the tap.
     drop(join(temp.path(), "2", &first));
     await_cluster(&client, |cluster| cluster.node(2).is_some_and(|node| node.state == NodeState::Silent));
-    let sent = record(&first, |client| client.drain(first.node()).wait().unwrap());
-    let state = || client.cluster().wait().unwrap().node(1).unwrap().state;
+    let sent = record(&first, |client| client.admin().drain(first.node()).wait().unwrap());
+    let state = || client.admin().status().wait().unwrap().node(1).unwrap().state;
     assert_eq!(state(), NodeState::Draining);
-    client.readmit(first.node()).wait().unwrap();
+    client.admin().readmit(first.node()).wait().unwrap();
     replay(&first, &sent);
     assert_eq!(state(), NodeState::Up);
 }
@@ -116,22 +116,22 @@ fn replayed_request_does_not_revive_cancelled_split() {
     let mut policy = await_settled(&client, 1).policy;
     policy.balance = Balance::Off;
     policy.replication = 1;
-    client.set_policy(policy).wait().unwrap();
+    client.admin().set_policy(policy).wait().unwrap();
     // Move the shard's only replica to a node and stop that node, so that the split stays pending. The third node lets
     // the meta shard keep its majority.
     let [second, _third] = ["2", "3"].map(|name| join(temp.path(), name, &first));
     await_settled(&client, 3);
-    client.move_replica_blocking(ShardId(1), first.node(), second.node()).unwrap();
+    client.admin().move_replica_blocking(ShardId(1), first.node(), second.node()).unwrap();
     await_settled(&client, 3);
     drop(second);
     await_cluster(&client, |cluster| cluster.node(2).is_some_and(|node| node.state == NodeState::Silent));
-    let pending = || client.cluster().wait().unwrap().splits_pending;
+    let pending = || client.admin().status().wait().unwrap().splits_pending;
     let sent = record(&first, |tapped| {
         let tapped = tapped.with_timeout(Duration::from_secs(2));
         await_cluster(&client, |status| status.splits_pending == 1 || tapped.split_blocking("m").is_ok());
     });
     assert_eq!(pending(), 1);
-    client.cancel_order(ShardId(1)).wait().unwrap();
+    client.admin().cancel_order(ShardId(1)).wait().unwrap();
     assert_eq!(pending(), 0);
     replay(&first, &sent);
     assert_eq!(pending(), 0, "a late copy has ordered the split again");

@@ -3,7 +3,7 @@
 //! three complete replicas.
 
 use crate::fixture::{GUARD, Processes, await_settled, await_that, client_at, copy_dir, temp_dir};
-use floe::remote::ask_to_forget_store;
+use floe::remote::Connector;
 use floe::{NodeId, ScanOptions};
 use floe_core::placement::Registry;
 use std::fs::{self};
@@ -42,7 +42,8 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
                 .map(|part| cluster[node].log().contains(part))
         };
         await_that("the peers log what to do", || has_logged() == [true; 3]);
-        let early = ask_to_forget_store(&cluster[node].address, NodeId(3), GUARD).unwrap_err();
+        let early =
+            Connector::default().ask_to_forget_store(&cluster[node].address, NodeId(3), GUARD).unwrap_err();
         assert!(early.contains("has node 3 as a member of shard"), "{early}");
     }
     // A client that initially knows only the rejected node must not be kept waiting by it.
@@ -196,7 +197,7 @@ fn evict_and_admit_work_without_meta_shard_majority() {
     client.put_blocking("ice", "floe").unwrap();
     let leave = [floe::MemberChange { node: NodeId(2), to: floe::Seat::Vacant }];
     await_that("node 2 leaves the shard", || {
-        client.change_members(floe::ShardId(1), &leave, false).wait().is_ok()
+        client.admin().change_members(floe::ShardId(1), &leave, false).wait().is_ok()
             || cluster[2].status().shards.is_empty()
     });
     cluster[2].wipe();

@@ -65,7 +65,7 @@ fn additions_apply_exactly_once_during_splits_and_merges() {
             });
         }
         let changed = [["g", "s"], ["s", "g"], ["g", "s"]].iter().try_for_each(|keys| {
-            client.split_all_blocking(keys)?;
+            client.admin().split_all_blocking(keys)?;
             keys.iter().try_for_each(|key| client.admin().merge_blocking(key))
         });
         is_running.store(false, Relaxed);
@@ -78,8 +78,8 @@ fn additions_apply_exactly_once_during_splits_and_merges() {
 fn rejected_merge_names_oversized_shard_or_pin() {
     let (_cluster, client) = start(1);
     let rejection = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
-    client.split_all_blocking(&["g", "m"]).unwrap();
-    client.pin(RangePin::range("x", "y")).wait().unwrap();
+    client.admin().split_all_blocking(&["g", "m"]).unwrap();
+    client.admin().pin(RangePin::range("x", "y")).wait().unwrap();
     assert!(rejection("x").contains("remove the pin first"));
     for row in 0..3 {
         client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap();
@@ -89,12 +89,12 @@ fn rejected_merge_names_oversized_shard_or_pin() {
     client.admin().merge_blocking("g").unwrap();
 
     // A shard with a single row cannot be split, so it stays above the lower split size.
-    let mut policy = client.cluster().wait().unwrap().policy;
+    let mut policy = client.admin().status().wait().unwrap().policy;
     policy.split_bytes = 2 << 20;
-    client.set_policy(policy).wait().unwrap();
+    client.admin().set_policy(policy).wait().unwrap();
     assert!(rejection("m").contains("the left side, shard 1, is too large"));
     client.split_blocking("h").unwrap();
-    let bytes = |at: usize| client.explain(client.shards()[at].0).wait().unwrap().bytes;
+    let bytes = |at: usize| client.admin().explain(client.admin().shards()[at].0).wait().unwrap().bytes;
     await_cluster(&client, |_| bytes(0) < 2 << 20 && bytes(1) >= 2 << 20);
     let message = rejection("h");
     assert!(message.contains("the right side") && message.contains("would split again"), "{message}");
@@ -116,7 +116,7 @@ fn idle_shards_merge_automatically_except_at_manual_boundaries() {
             .contains("merge after 1 s")
     );
     await_cluster(&client, |status| status.shards <= 2 && status.is_settled);
-    assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
+    assert_eq!(Vec::from_iter(client.admin().shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);
 
     assert!(!stdout_of_line(cluster.address(1), "balance").contains("(auto)"));

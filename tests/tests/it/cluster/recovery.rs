@@ -76,6 +76,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     let (mut nodes, client) = grow_cluster(dir.path(), count, 3);
     let is_kept = |descriptor: &Descriptor| {
         client
+            .admin()
             .explain(descriptor.shard)
             .wait()
             .unwrap()
@@ -140,7 +141,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             && status.under_replicated == 0
             && status.nodes.iter().all(|node| node.state == NodeState::Up || node.replicas == 0)
     });
-    let cluster = client.cluster().wait().unwrap();
+    let cluster = client.admin().status().wait().unwrap();
     assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
     assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
     for key in rows() {
@@ -219,7 +220,7 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
     assert!(client.put_blocking("\x01", "again").unwrap() > version);
     await_cluster(&client, |status| {
-        status.is_settled && status.shards == 8 && client.explain(ShardId(1)).wait().is_err()
+        status.is_settled && status.shards == 8 && client.admin().explain(ShardId(1)).wait().is_err()
     });
 }
 
@@ -247,7 +248,7 @@ fn versions_keep_increasing_when_restored_range_is_lost_twice() {
     let mut version = client.put_blocking("\x01", "restored").unwrap();
     for _ in 0..2 {
         // The node's routing table may still name the shard that the previous recovery replaced.
-        let explanation = eventually(|| client.explain(client_at(&endpoint).shard_of("\x01")).wait());
+        let explanation = eventually(|| client.admin().explain(client_at(&endpoint).shard_of("\x01")).wait());
         let [holder] = explanation.voters[..] else { panic!("one voter") };
         nodes.kill(&[holder as usize]);
         stdout_of_line(&endpoint, &format!("recover --lost {holder} --accept-loss --found-empty="));
@@ -266,7 +267,7 @@ fn lost_meta_shard_is_rebuilt_from_registry_copy() {
         client.put_blocking(key, "before").unwrap();
     }
     await_applied(&nodes);
-    let voters = client.explain(ShardId(0)).wait().unwrap().voters;
+    let voters = client.admin().explain(ShardId(0)).wait().unwrap().voters;
     nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
     let survivor = nodes.running().next().expect("the meta shard has three voters").address.clone();
     let names = Vec::from_iter(voters.iter().map(u64::to_string)).join(",");
@@ -288,7 +289,7 @@ fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     let (mut nodes, client) = grow_cluster(dir.path(), 6, 5);
     let shard = ShardId(1);
     let endpoint = nodes[1].address.clone();
-    let voters = || client.explain(shard).wait().unwrap().voters;
+    let voters = || client.admin().explain(shard).wait().unwrap().voters;
     let move_replica =
         |from: u64, to: u64| stdout_of_line(&endpoint, &format!("move 1 --from {from} --to {to}"));
     stdout_of_line(&endpoint, "balance --mode off");

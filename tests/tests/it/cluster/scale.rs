@@ -178,12 +178,12 @@ fn leaders_rebalance_after_import_splits_shards() {
     let client = connect(&nodes);
     let mut policy = await_cluster(&client, |cluster| cluster.is_settled).policy;
     policy.split_bytes = 4 << 20;
-    client.set_policy(policy).wait().unwrap();
+    client.admin().set_policy(policy).wait().unwrap();
     let failures = under_load(&client, || {
         stdout_of_line(&nodes[1].address, &format!("import --key 1 {}", file.display()));
         assert_leaders_even_out(&nodes, "an import");
     });
-    assert!(client.shards().len() >= 48, "{} shards", client.shards().len());
+    assert!(client.admin().shards().len() >= 48, "{} shards", client.admin().shards().len());
     assert_eq!(failures, NO_FAILURE);
 }
 

@@ -40,7 +40,7 @@ fn assert_all_rows(client: &Client, rows: usize) {
 }
 
 fn starts(client: &Client) -> Vec<Bytes> {
-    client.shards().into_iter().map(|(_, range)| range.start).collect()
+    client.admin().shards().into_iter().map(|(_, range)| range.start).collect()
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn manual_split_keeps_open_scan_and_survives_core_count_change() {
         let before = client.put_blocking(key(599), "old").unwrap();
         let mut pages = client.pages(ScanOptions::default());
         let mut rows = pages.next_blocking().unwrap().unwrap();
-        client.split_all_blocking(&[key(400), key(100), key(500), key(100)]).unwrap();
+        client.admin().split_all_blocking(&[key(400), key(100), key(500), key(100)]).unwrap();
         assert!(client.put_blocking(key(599), "new").unwrap() > before, "versions must keep increasing");
         rows.extend(std::iter::from_fn(|| pages.next_blocking()).flat_map(Result::unwrap));
         assert_eq!(
@@ -83,7 +83,7 @@ fn boundary_of_maximum_key_length_survives_restart() {
         let engine = Engine::open(config.clone()).unwrap();
         let client = client_of(&engine);
         fill(&client, 3);
-        client.split_all_blocking(&[&longest[..], &longest[1..], next]).unwrap();
+        client.admin().split_all_blocking(&[&longest[..], &longest[1..], next]).unwrap();
         client.put_blocking(&longest, "first").unwrap();
         assert_eq!(client.scan_blocking(ScanOptions::default().reverse()).unwrap()[3].key, longest);
         await_settled(&client, 1);
@@ -96,7 +96,7 @@ fn stale_remote_clients_are_rerouted_or_get_spans_shards_error() {
     let engine = Engine::open(founder_config(dir.path())).unwrap();
     fill(&engine.client(), 30);
     let stale = [(); 5].map(|()| client_of(&engine));
-    engine.client().split_all_blocking(&[key(10), key(20)]).unwrap();
+    engine.client().admin().split_all_blocking(&[key(10), key(20)]).unwrap();
     stale[0].put_blocking(key(25), "moved").unwrap();
     assert_eq!(stale[1].get_blocking(key(25)).unwrap().unwrap(), "moved");
     let spanning = stale[2].write_blocking(WriteBatch::new().delete(key(15)).delete(key(25)));
@@ -212,7 +212,7 @@ fn initial_boundaries_are_enforced_and_split_and_pin_commands_work() {
     assert_eq!(says("pin users/ --remove"), "no range is pinned\n");
     assert!(
         first.client().split_blocking("").is_err()
-            && first.client().pin(RangePin::range("b", "a")).wait().is_err()
+            && first.client().admin().pin(RangePin::range("b", "a")).wait().is_err()
     );
 }
 

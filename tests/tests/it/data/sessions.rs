@@ -12,7 +12,7 @@ const OPEN: usize = 1000;
 
 fn leader(addresses: &[String]) -> usize {
     let leads = |address: &String| {
-        let status = floe::remote::ask_status(address, GUARD);
+        let status = floe::remote::Connector::default().ask_status(address, GUARD);
         status.is_ok_and(|status| status.shards.iter().any(|replica| replica.is_leader))
     };
     1 + eventually(|| addresses.iter().position(leads).ok_or("no leader"))
@@ -60,7 +60,7 @@ fn session_results_survive_restart_and_then_expire() {
     let dir = temp_dir();
     let config = small(Config { shards: 1, flush_log_bytes: 16 << 10, ..Config::embedded(dir.path()) });
     let engine = Engine::open(config.clone()).unwrap();
-    engine.client().cluster().wait().unwrap();
+    engine.client().admin().status().wait().unwrap();
     let calls = Vec::from_iter((0..1400).map(|_| engine.client().exactly_once().add("count", 1)));
     assert!(calls.into_iter().all(|call| call.wait().is_ok()));
     let bytes = 1400 * (160 + 80 + 8);
@@ -87,7 +87,7 @@ fn sessions_expire_only_after_upgrade_is_complete() {
     let client = cluster.client();
     await_settled(&client, 3);
     let add = |sum| assert_eq!(client.exactly_once().add_blocking("count", 1), Ok(sum));
-    client.transfer_leadership_blocking(floe::ShardId(1), floe::NodeId(2)).unwrap();
+    client.admin().transfer_leadership(floe::ShardId(1), floe::NodeId(2)).wait().unwrap();
     for sum in 1..=20 {
         add(sum);
     }

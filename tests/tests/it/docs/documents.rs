@@ -42,20 +42,9 @@ fn run(example: &str) -> String {
 
 #[test]
 fn examples_print_expected_output_and_match_the_manual() {
-    // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`, and
-    // 891da4f only added `cache`. fa894f9a changed none of them.
-    for release in ["9cf9372", "b15f867"] {
-        assert_eq!(run(&format!("released_embed_{release}")), "ice/berg towers\nice/floe drifts\n");
-        assert_eq!(run(&format!("released_cluster_{release}")), "read on node 3: Some(\"world\")\n");
-    }
-    for release in ["9cf9372", "64bff7d", "b15f867"] {
-        assert_eq!(run(&format!("released_custom_{release}")), "visits: 3\nweight: 60\n");
-    }
     assert_eq!(run("embed"), "ice/berg towers\nice/floe drifts\n");
     assert_eq!(run("cluster"), "read on node 3: Some(\"world\")\n");
-    for cache in ["cache", "released_cache_891da4f"] {
-        assert_eq!(run(cache), "{b\"prices/cod\": b\"7\"}\n{b\"prices/krill\": b\"2\"}\n");
-    }
+    assert_eq!(run("cache"), "{b\"prices/cod\": b\"7\"}\n{b\"prices/krill\": b\"2\"}\n");
     assert_eq!(run("custom"), "visits: 3\nweight: 60\n");
     let code = std::fs::read_to_string(workspace().join("engine/examples/embed.rs")).unwrap();
     let shown = std::fs::read_to_string(workspace().join("docs/src/embedding.md")).unwrap();

@@ -52,7 +52,6 @@ The file also accepts [`members`](operating.md#setting-up-a-cluster) or [`join`]
 
 - `floe_cluster_*` is served while the node can reach the meta shard, and `floe_tls_*` if it uses TLS.
 - One more gauge, `floe_damage_found`, appears once the node has found [corruption](damage.md#what-you-see).
-- Each counter is also served without `_total`, as `untyped`.
 
 {metrics}"
     )
@@ -176,7 +175,7 @@ fn metrics() -> String {
     let after = |prefix: &'static str| {
         served.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
     };
-    let typed = after("# HELP ").zip(after("# TYPE ")).filter(|(_, (_, kind))| *kind != "untyped");
+    let typed = after("# HELP ").zip(after("# TYPE "));
     let rows = typed.map(|((name, meaning), (_, kind))| row(&[&format!("`{name}`"), kind, meaning]));
     table(&["metric", "type", "meaning"], BTreeSet::from_iter(rows))
 }

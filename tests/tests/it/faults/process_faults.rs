@@ -2,7 +2,7 @@
 //! test uses in-memory state under all kinds of fault, and the other uses SSTables under `kill -9`.
 
 use crate::fixture::{GUARD, Processes, address, temp_dir};
-use floe::remote::ask_status;
+use floe::remote::Connector;
 use floe::{Client, ReadError, WriteBatch, WriteError, WriteOutcome};
 use floe_checker::linearizability::{Action, BUDGET, Operation, Verdict, check_keys};
 use floe_checker::random::Random;
@@ -270,7 +270,8 @@ fn check_history_under_faults(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
 pub fn await_agreement(addresses: &[String]) {
     let until = Instant::now() + GUARD;
     loop {
-        let statuses: Vec<_> = addresses.iter().map(|address| ask_status(address, GUARD)).collect();
+        let statuses: Vec<_> =
+            addresses.iter().map(|address| Connector::default().ask_status(address, GUARD)).collect();
         // Also compare the last log index, because right after a restart all replicas may agree on an applied index
         // that is too low.
         let mut applied = BTreeMap::<u64, Vec<(u64, u64)>>::new();

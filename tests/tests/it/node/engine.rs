@@ -209,7 +209,7 @@ fn restart_with_different_core_count_loses_no_rows() {
 /// that is to be promoted and that learner has caught up.
 fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
     for _ in 0..600 {
-        match client.change_members_blocking(shard, changes, false) {
+        match client.admin().change_members(shard, changes, false).wait() {
             Ok(()) => return,
             Err(WriteError::Busy(BusyReason::MemberChange)) => {}
             Err(WriteError::Unavailable(why))

@@ -35,18 +35,18 @@ fn replicas_by_core(address: &str, node: usize) -> Vec<u64> {
 #[test]
 fn new_cluster_fills_its_cores_evenly_and_every_later_node_learns_its_shards() {
     let mut cluster = start_cluster(3, |node| with_cores(node, 8).set("shards", 32));
-    let shards = cluster.client(1).shards();
+    let shards = cluster.client(1).admin().shards();
     verify_and_overwrite(&cluster.client(1).with_timeout(GUARD), 0);
     for node in 1..=3 {
         assert_eq!(replicas_by_core(cluster.address(1), node), [4; 8]);
     }
 
     cluster.restart_with(2, |node| node.set("cores", 3)).unwrap();
-    assert_eq!(cluster.client(2).shards(), shards);
+    assert_eq!(cluster.client(2).admin().shards(), shards);
     let dir = temp_dir();
     let joined = join(dir.path(), "joined", cluster.engine(1));
     verify_and_overwrite(&joined.client(), 1);
-    eventually(|| holds(joined.client().shards(), |known| *known == shards));
+    eventually(|| holds(joined.client().admin().shards(), |known| *known == shards));
 
     cluster.split("split").unwrap();
     let highest = shards.iter().map(|(shard, _)| *shard).max().unwrap();
@@ -69,7 +69,7 @@ fn write_before_the_bootstrap_reaches_the_shard_with_the_chosen_id() {
     for put in puts {
         put.wait().unwrap();
     }
-    assert!(first.client().shards().iter().any(|(shard, _)| shard.0 > 32));
+    assert!(first.client().admin().shards().iter().any(|(shard, _)| shard.0 > 32));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn founder_with_few_cores_keeps_the_ids_sequential_and_status_shows_the_fullest_
         with_cores(builder, if node == 1 { 8 } else { 2 }).set("shards", 32)
     })
     .unwrap();
-    assert!(cluster.client(1).shards().iter().map(|(shard, _)| shard.0).eq(1..=32));
+    assert!(cluster.client(1).admin().shards().iter().map(|(shard, _)| shard.0).eq(1..=32));
     eventually(|| {
         let text = String::from_utf8(run_line(cluster.address(1), "status").stdout).unwrap();
         holds(text, |text| {

@@ -133,20 +133,17 @@ fn metric_names_follow_prometheus_conventions() {
 }
 
 #[test]
-fn legacy_metric_names_have_same_values_as_current_ones() {
+fn summaries_and_histograms_count_the_same_samples() {
     let metrics_page = metrics_page();
     let samples = samples(&metrics_page);
-    let counters: Vec<_> = samples.keys().filter_map(|name| name.strip_suffix("_total")).collect();
-    assert!(counters.len() > 20 && samples["floe_requests"] >= 5.0, "{metrics_page}");
-    for name in counters {
-        assert_eq!(samples[name], samples[&*format!("{name}_total")], "{name}");
-    }
-    for (name, older) in
+    assert!(samples["floe_requests_total"] >= 5.0, "{metrics_page}");
+    for (name, summary) in
         [("request_duration", "request"), ("wal_write_duration", "wal_write"), ("apply_duration", "apply")]
     {
         for of in ["sum", "count"] {
-            let [new, old] = [name, older].map(|name| samples[&*format!("floe_{name}_seconds_{of}")]);
-            assert_eq!(new, old, "{name} {of}");
+            let [of_histogram, of_summary] =
+                [name, summary].map(|name| samples[&*format!("floe_{name}_seconds_{of}")]);
+            assert_eq!(of_histogram, of_summary, "{name} {of}");
         }
     }
 }
@@ -275,7 +272,8 @@ fn pin_command_accepts_labels_in_syntax_of_labels_setting() {
     let pins: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(pins["pins"][0]["labels"], serde_json::json!(["zone=a", "disk=ssd"]));
     let client = client_at(&node.address);
-    let refused = client.pin(floe::RangePin::prefix("q/").label("zone=a,disk=ssd")).wait().unwrap_err();
+    let refused =
+        client.admin().pin(floe::RangePin::prefix("q/").label("zone=a,disk=ssd")).wait().unwrap_err();
     assert!(refused.to_string().contains("a label must not contain a comma"), "{refused}");
 }
 

@@ -102,7 +102,7 @@ fn silent_http_connections_do_not_delay_health_checks() {
     let head = http_request(node, "HEAD /metrics");
     let body = http_request(node, "GET /metrics?name=floe");
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
-    assert!(body.contains("floe_requests "), "{body}");
+    assert!(body.contains("floe_requests_total "), "{body}");
     assert!(begun.elapsed() < GUARD, "{:?}", begun.elapsed());
     endless.join().expect("the node must close a request that never ends");
     node.signal("TERM");
@@ -138,7 +138,7 @@ fn node_survives_running_out_of_file_descriptors() {
     }
     drop(silent);
     let lacked = http_request(node, "GET /metrics");
-    let lacked = lacked.lines().find_map(|line| line.strip_prefix("floe_descriptors_lacked ")).unwrap();
+    let lacked = lacked.lines().find_map(|line| line.strip_prefix("floe_descriptors_lacked_total ")).unwrap();
     assert!(lacked.parse::<u64>().unwrap() > 0, "the node never ran out of descriptors");
     node.signal("TERM");
     assert!(node.await_exit().1.success());

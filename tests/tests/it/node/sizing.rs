@@ -2,7 +2,7 @@
 
 use crate::docs::containers::{OWN_PID, in_namespaces};
 use crate::fixture::{GUARD, Process, address, client_at, floe, temp_dir};
-use floe::remote::ask_status;
+use floe::remote::Connector;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,10 @@ fn run(dir: &Path, mut command: Command) -> (usize, String) {
     let mut node = Process::start(command.current_dir(dir).env("RUST_LOG", "info").stderr(log));
     let line = node.await_line("serves on");
     let at = line.split_once("serves on ").unwrap().1.split_once(',').unwrap().0;
-    (ask_status(at, GUARD).unwrap().cores.len(), fs::read_to_string(dir.join("log")).unwrap())
+    (
+        Connector::default().ask_status(at, GUARD).unwrap().cores.len(),
+        fs::read_to_string(dir.join("log")).unwrap(),
+    )
 }
 
 fn node(options: &str) -> Command {

@@ -1,8 +1,7 @@
-//! Checks backward compatibility. The data directories of earlier releases must open with all their data, and the first
-//! release's commands, settings and metrics must still exist. `tests/tests/api` checks the library's API.
+//! Checks that the data directories and backups of every release open with all their data.
 //!
-//! The oldest fixtures in `tests/released/` were written by the first release, commit 9cf9372: the directories by
-//! `tests/examples/fixture.rs`, and the lists by its `floe` command. `floemet1.tar.gz` is a node of commit 6200137,
+//! The oldest fixtures in `tests/released/` were written by the first release, commit 9cf9372, with
+//! `tests/examples/fixture.rs`. `floemet1.tar.gz` is a node of commit 6200137,
 //! whose meta shard did not support splits.
 //!
 //! `64bff7d.tar.gz` was written by the second release's command, and all its nodes were killed. `cluster` grew from one
@@ -22,8 +21,8 @@
 //! backup of that cluster from before the transfers.
 
 use crate::fixture::{
-    GUARD, Process, address, await_cluster, await_settled, await_that, client_of, drain, floe, join, join_at,
-    lacks_io_uring, side_by_side, start_cluster, temp_dir,
+    GUARD, address, await_cluster, await_settled, await_that, client_of, drain, join, join_at, side_by_side,
+    start_cluster, temp_dir,
 };
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
@@ -31,18 +30,11 @@ use floe::{
 };
 use floe_tests::ports::free_ports;
 use std::assert_matches;
-use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn released(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
-}
-
-fn list(name: &str) -> Vec<String> {
-    std::fs::read_to_string(released(name)).unwrap().lines().map(str::to_owned).collect()
 }
 
 fn config(mut config: Config) -> Config {
@@ -110,7 +102,7 @@ fn registry_from_before_splits_keeps_its_policy() {
         let engine = Engine::open(config(Config::embedded(dir.path().join("node-1")))).unwrap();
         let client = engine.client().with_timeout(GUARD);
         client.split_blocking([b'a', shards]).unwrap();
-        let floe::ClusterStatus { policy, shards: listed, .. } = client.cluster().wait().unwrap();
+        let floe::ClusterStatus { policy, shards: listed, .. } = client.admin().status().wait().unwrap();
         assert_eq!(
             (policy.dead_after.as_secs(), policy.move_bytes_per_second, listed),
             (77, 9 << 20, shards.into())
@@ -132,7 +124,7 @@ fn second_release_cluster_opens_intact_at_new_addresses() {
 }
 
 fn assert_has_rows_and_pin(client: &Client) {
-    assert_eq!(client.cluster().wait().unwrap().pins, [floe::RangePin::prefix("z/").no_split()]);
+    assert_eq!(client.admin().status().wait().unwrap().pins, [floe::RangePin::prefix("z/").no_split()]);
     for row in 0..600 {
         let key = format!("{}/row {row:04}", ["A", "a", "m", "z"][row % 4]);
         let value = format!("row {row}. ").repeat(row % 30) + ".";
@@ -151,7 +143,7 @@ fn third_release_cluster_opens_intact_and_keeps_version_until_upgrade_finish() {
     let cluster = await_settled(&client, 3);
     assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::V0_3));
     client.admin().finish_upgrade().wait().unwrap();
-    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
     assert_has_rows_and_pin(&client);
 }
 
@@ -160,7 +152,7 @@ fn third_release_backup_restores_into_newest_version_cluster() {
     let temp = unpacked("b15f867.tar.gz");
     let cluster = start_cluster(3, |node| node);
     let client = cluster.client(2).with_timeout(GUARD);
-    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
     assert_eq!(client.get_blocking(b"bytes\x00\xff").unwrap().unwrap(), r"\x00\x01\xfe\n");
@@ -215,7 +207,7 @@ fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features(
     assert!(began.elapsed() < GUARD);
 
     client.admin().finish_upgrade().wait().unwrap();
-    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
     mutate(&remote).unwrap().written().unwrap();
     delete_many_ranges().unwrap();
     assert_has_rows_and_pin(&client);
@@ -293,7 +285,7 @@ fn embedded_node_finishes_upgrade_automatically_unless_disabled() {
         let client = engine.client().with_timeout(GUARD);
         // A split takes several reports to the placement driver, each of which could raise the cluster version.
         client.split_blocking([version.to_string().as_bytes(), &[finishes.into()]].concat()).unwrap();
-        assert_eq!(client.cluster().wait().unwrap().version, version);
+        assert_eq!(client.admin().status().wait().unwrap().version, version);
         assert_eq!(client.get_blocking("sea").unwrap().unwrap(), "water");
     }
 }
@@ -338,49 +330,4 @@ fn first_release_directories_open_with_all_rows() {
             }
         }
     });
-}
-
-#[test]
-fn all_first_release_flags_still_exist() {
-    let mut flags: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for line in list("flags.txt") {
-        let (command, flag) = line.rsplit_once(' ').unwrap();
-        flags.entry(command.to_owned()).or_default().push(flag.to_owned());
-    }
-    assert!(flags.len() > 10, "{flags:?}");
-    for (command, flags) in flags {
-        let help = floe().args(command.split(' ')).arg("--help").output().unwrap();
-        let help = String::from_utf8(help.stdout).unwrap();
-        let known: Vec<&str> =
-            help.split(|c: char| c.is_whitespace() || [',', '=', '['].contains(&c)).collect();
-        for flag in flags {
-            assert!(known.contains(&&*flag), "floe {command} {flag}: {help}");
-        }
-    }
-}
-
-#[test]
-fn first_release_config_file_starts_node_with_all_old_metrics() {
-    let dir = temp_dir();
-    let ports = free_ports(2);
-    let address = format!("127.0.0.1:{}", ports[0]);
-    let metrics = format!("127.0.0.1:{}", ports[1]);
-    let mut text = std::fs::read_to_string(released("node.toml")).unwrap();
-    if lacks_io_uring() {
-        text = text.replace("driver = \"ring\"", "driver = \"auto\"");
-    }
-    let file = dir.path().join("node.toml");
-    std::fs::write(&file, text.replace("127.0.0.1:7401", &address)).unwrap();
-    let mut command = floe();
-    command.current_dir(dir.path()).args(["node", "--metrics", &metrics, "--config"]).arg(&file);
-    let _node = Process::start_node(command.env("RUST_LOG", "error"));
-    let mut served = String::new();
-    let mut socket = TcpStream::connect(&metrics).unwrap();
-    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    socket.read_to_string(&mut served).unwrap();
-    for metric in list("metrics.txt") {
-        // The old counters lack the `_total` suffix that Prometheus requires, so they are served as untyped.
-        let metric = metric.replace(" counter", " untyped");
-        assert!(served.contains(&format!("# TYPE {metric}\n")), "{metric}: {served}");
-    }
 }

@@ -91,7 +91,7 @@ fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
                 let line = format!("balance --dead-after {seconds} --endpoints {endpoint}");
                 let output = command.args(line.split(' ')).output().unwrap();
                 assert!(output.status.success(), "{line}: {output:?}");
-                assert_eq!(client.cluster().wait().unwrap().policy.dead_after.as_secs(), seconds);
+                assert_eq!(client.admin().status().wait().unwrap().policy.dead_after.as_secs(), seconds);
             }
         }
         for (mut command, key) in [(floe(), "a"), (last(), "b")] {
@@ -108,7 +108,7 @@ fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
     let across = |client: &Client| client.write_across_blocking(WriteBatch::new().add("1", 1).add("z", 1));
     for node in 1..=3_u8 {
         assert_matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_)));
-        assert!(client.with_timeout(GUARD / 20).enable_transactions().wait().is_err());
+        assert!(client.with_timeout(GUARD / 20).admin().enable_transactions().wait().is_err());
         cluster[node.into()].stop();
         cluster[node.into()].start();
         administer(node);
@@ -158,7 +158,7 @@ fn older_client_scanning_across_merge_gets_all_rows_or_upgrade_hint() {
     for release in ["FLOE_0_1", "FLOE_0_2"] {
         let cluster = Cluster::start_with(1, |_, node| node.set("shards", "1")).unwrap();
         let client = cluster.client(1).with_timeout(GUARD);
-        client.split_all_blocking(&["m", "t"]).unwrap();
+        client.admin().split_all_blocking(&["m", "t"]).unwrap();
         // The first rows fill the pipe, so the scan blocks there and keeps its shard map from before the merge.
         let keys = Vec::from_iter((10..50).map(|row| format!("a{row}")).chain(["n".into(), "x".into()]));
         for key in keys.iter() {

@@ -129,7 +129,7 @@ fn faults(engine: &Engine) -> String {
 fn make_leader(cluster: &Cluster, key: &str, node: u64) {
     let client = cluster.client(node);
     eventually("the node becomes the leader", || {
-        client.transfer_leadership_blocking(client.shard_of(key), NodeId(node)).is_ok()
+        client.admin().transfer_leadership(client.shard_of(key), NodeId(node)).wait().is_ok()
     });
 }
 

@@ -39,7 +39,7 @@ fn a_drained_node_keeps_no_table_open() {
         assert!(Instant::now() < until, "no table is read");
     }
     let second = join(temp.path(), "2", &first);
-    second.client().drain(first.node()).wait().unwrap();
+    second.client().admin().drain(first.node()).wait().unwrap();
     await_cluster(&second.client(), |status| {
         status.node(first.node().0).unwrap().state == NodeState::Gone && !has_tables(&store)
     });

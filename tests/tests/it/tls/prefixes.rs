@@ -32,7 +32,7 @@ fn read_and_snapshot_all_cover_only_the_prefixes_of_their_role() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     let keys = ["shop/1", "shop/2", "shop/3", "shop/4", "shop/5", "prices/1"];
-    engine.client().split_all_blocking(&keys[1..5]).unwrap();
+    engine.client().admin().split_all_blocking(&keys[1..5]).unwrap();
     for key in keys.iter().chain(&["staff/1"]) {
         engine.client().put_blocking(key, "").unwrap();
     }
@@ -70,7 +70,7 @@ fn prefix_role_can_look_up_shard_after_split() {
     let engine = Engine::open_tuned_with(ca.settings(1).remove(0), Arc::new(machines)).unwrap();
     let files = ca.client("shop", Some("write:b/"));
     let [writer, reader, stray] = [(); 3].map(|()| connect(&engine, &files));
-    engine.client().split_all_blocking(&["b/", "b0"]).unwrap();
+    engine.client().admin().split_all_blocking(&["b/", "b0"]).unwrap();
     assert_eq!(writer.execute_blocking("b/1", "b/1").unwrap().reply, "1");
     assert_eq!(reader.query_blocking("b/1", "").unwrap(), "1");
     assert_matches!(stray.execute_blocking("a/1", "a/1"), Err(WriteError::Denied(_)));

@@ -102,25 +102,31 @@ fn cluster_and_node_changes_need_admin_role_on_all_keys() {
     let client = connect(&engine, &files);
     let connector = Connector::with_tls(&files).unwrap();
     client.split_blocking("b/5").unwrap();
-    let policy = client.cluster().wait().unwrap().policy;
+    let policy = client.admin().status().wait().unwrap().policy;
     let shard = ShardId(1);
-    assert!(client.explain(shard).wait().is_ok() && connector.ask_status(at, GUARD).is_ok());
+    assert!(client.admin().explain(shard).wait().is_ok() && connector.ask_status(at, GUARD).is_ok());
     assert!(connector.ask_notice(at, GUARD).is_ok() && connector.ask_tls(at, GUARD).unwrap().is_some());
 
-    assert_denied(client.split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
-    assert_matches!(client.set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_)));
-    assert_matches!(client.transfer_leadership_blocking(shard, NodeId(1)), Err(TransferError::Denied(_)));
+    assert_denied(client.admin().split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
+    assert_matches!(client.admin().set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_)));
+    assert_matches!(
+        client.admin().transfer_leadership(shard, NodeId(1)).wait(),
+        Err(TransferError::Denied(_))
+    );
     let changes = [
-        client.drain(NodeId(1)),
-        client.bar(NodeId(1)),
-        client.pin(RangePin::prefix("b/")),
-        client.unpin("b/"),
+        client.admin().drain(NodeId(1)),
+        client.admin().bar(NodeId(1)),
+        client.admin().pin(RangePin::prefix("b/")),
+        client.admin().unpin("b/"),
     ];
     for change in changes {
         assert_denied(change.wait(), LACKS);
     }
     assert_denied(
-        client.change_members_blocking(shard, &[MemberChange { node: NodeId(1), to: Seat::Vacant }], true),
+        client
+            .admin()
+            .change_members(shard, &[MemberChange { node: NodeId(1), to: Seat::Vacant }], true)
+            .wait(),
         LACKS,
     );
     assert_denied(connector.ask_to_tune(at, &[("leases", "false")], GUARD), LACKS);
@@ -129,11 +135,11 @@ fn cluster_and_node_changes_need_admin_role_on_all_keys() {
     assert!(engine.settings().config.leases);
 
     let admin = ca.client("first-try", None);
-    connect(&engine, &admin).set_policy(policy).wait().unwrap();
+    connect(&engine, &admin).admin().set_policy(policy).wait().unwrap();
     Connector::with_tls(&admin).unwrap().ask_to_tune(at, &[("leases", "false")], GUARD).unwrap();
     let node = connect(&engine, &engine.settings().tls().unwrap());
     assert_denied(node.get_blocking("a"), "node 1 lacks `read` on key \"a\": use a client's certificate");
-    assert_denied(node.drain(NodeId(1)).wait(), LACKS);
+    assert_denied(node.admin().drain(NodeId(1)).wait(), LACKS);
 }
 
 #[test]
@@ -264,7 +270,7 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
     });
     let mut policy = await_settled(&first.client(), 3).policy;
     policy.replication = 1;
-    first.client().set_policy(policy).wait().unwrap();
+    first.client().admin().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);
     let node_infos = |files: &Tls, shown: Vec<NodeInfo>| match send_meta_request(
         &first,

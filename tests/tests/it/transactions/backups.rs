@@ -69,7 +69,7 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
         for at in 0..200 {
             client.put_blocking(account(at), format!("{:01000}", 50)).unwrap();
         }
-        client.pin(RangePin::range("g", "n").no_split()).wait().unwrap();
+        client.admin().pin(RangePin::range("g", "n").no_split()).wait().unwrap();
         std::thread::scope(|scope| {
             let _callers = [1, 3, 7].map(|step| scope.spawn(move || transfer_until(is_over, client, step)));
             interrupt_at("copying", 1, |cut| backup::create(client, &dir, options, cut));
@@ -86,7 +86,7 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
             let has = |node: u64| source.engine(node).leaders().get(&shard).copied();
             let from = (1..=4).find_map(|node| has(node)?).unwrap();
             let to = (1..=4).find(|node| has(*node).is_none()).unwrap();
-            client.move_replica_blocking(shard, from, NodeId(to)).unwrap();
+            client.admin().move_replica_blocking(shard, from, NodeId(to)).unwrap();
             eventually(|| holds("the replica stays", |_| has(from.0).is_none()));
             for node in 1..=4 {
                 source.restart(node).unwrap();
@@ -102,7 +102,10 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
         backup::restore(&target.client(1), &dir, options, |_| {}).unwrap();
         let rows = all_rows(&target.client(1));
         assert_eq!((rows.len(), rows.iter().map(|(_, value)| number(value)).sum()), (200, 200 * 50_i64));
-        assert_eq!(target.client(1).cluster().wait().unwrap().pins, client.cluster().wait().unwrap().pins);
+        assert_eq!(
+            target.client(1).admin().status().wait().unwrap().pins,
+            client.admin().status().wait().unwrap().pins
+        );
         assert_eq!(target.client(1).admin().shards().len(), 5);
     });
 }

@@ -33,7 +33,7 @@ pub(super) fn noise(random: &mut Random, len: usize) -> Vec<u8> {
 }
 
 fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
-    cluster.client(1).shards().into_iter().skip(1).map(|(_, range)| range.start).collect()
+    cluster.client(1).admin().shards().into_iter().skip(1).map(|(_, range)| range.start).collect()
 }
 
 #[test]
@@ -69,12 +69,12 @@ fn versions_are_never_reused_after_restore() {
 fn restore_pins_no_split_range_as_one_shard_before_writing_rows() {
     let source = cluster(1, "lsm");
     let pin = RangePin::range("g", "n").no_split();
-    source.client(1).pin(pin.clone()).wait().unwrap();
+    source.client(1).admin().pin(pin.clone()).wait().unwrap();
     let dir = backup_of(&source.client(1));
     let target = start_cluster(1, |node| node.boundaries(["c", "k"]));
     let client = target.client(1);
     interrupt_at("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
-    assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
+    assert_eq!(client.admin().status().wait().unwrap().pins, [pin]);
     client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap();
     assert_eq!(boundaries(&target), ["c", "g", "n", "t"]);
 }
@@ -86,7 +86,7 @@ fn restore_keeps_target_pins_and_settings_and_reports_differences() {
     for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
         stdout_of_line(source.address(1), line);
     }
-    target.client(1).pin(RangePin::range("f", "h").no_split()).wait().unwrap();
+    target.client(1).admin().pin(RangePin::range("f", "h").no_split()).wait().unwrap();
     let dir = backup_of(&source.client(1));
     let (status, text) = outcome(&target, &format!("restore --prefix user/1 {}", dir.path().display()));
     assert!(status == 0 && text.contains("--split-size 0") && text.contains("the pin \"user/\""), "{text}");
@@ -99,7 +99,7 @@ fn long_boundaries_are_restored() {
     let source = cluster(1, "memory");
     let keys = Vec::from_iter((0..20).map(|at| format!("{at:016000}")));
     for keys in keys.chunks(10) {
-        source.client(1).split_all_blocking(keys).unwrap();
+        source.client(1).admin().split_all_blocking(keys).unwrap();
     }
     let target = restored(backup_of(&source.client(1)));
     eventually(|| holds("other boundaries", |_| boundaries(&target) == boundaries(&source)));

@@ -99,8 +99,8 @@ fn backup_completes_when_checkpoint_holder_is_drained_or_dead() {
         let shard = client.shard_of("z").0;
         let node = last.rsplit('\t').nth(1).unwrap().parse().unwrap();
         if is_drained {
-            client.drain(NodeId(node)).wait().unwrap();
-            let state = || client.cluster().wait().map(|status| status.node(node).unwrap().state);
+            client.admin().drain(NodeId(node)).wait().unwrap();
+            let state = || client.admin().status().wait().map(|status| status.node(node).unwrap().state);
             eventually(|| holds(state(), |state| *state == Ok(NodeState::Gone))).unwrap();
         }
         cluster.stop(node);
@@ -123,7 +123,7 @@ fn backup_reports_leaderless_shard_and_waits_for_it() {
     let dir = temp_dir();
     let client = cluster.connect().unwrap();
     drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
-    let meta = client.cluster().wait().unwrap().meta_leader;
+    let meta = client.admin().status().wait().unwrap().meta_leader;
     let client = client.with_timeout(Duration::from_secs(4));
     let node = meta % 3 + 1;
     let shard = cluster.engine(node).leaders().into_keys().max().unwrap().0;

@@ -36,10 +36,6 @@ impl Origin {
     }
 }
 
-/// The name that release 0.1.0 exposed.
-#[doc(hidden)]
-pub type Place = RequestState;
-
 /// The state of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestState {

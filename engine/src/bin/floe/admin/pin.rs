@@ -7,7 +7,7 @@ use crate::bytes::ByteEncoding;
 use crate::cluster::Cluster;
 use crate::key_range::{EmptyBound, RangeArgs};
 use clap::{ArgGroup, Args};
-use floe::rows::escape;
+use floe::cli::rows::escape;
 use floe::{Client, ClusterNode, ClusterStatus, NodeState, RangePin};
 use serde_json::json;
 use std::ffi::OsString;
@@ -68,8 +68,7 @@ pub fn run(args: PinArgs) -> Result<(), Failure> {
     if args.remove {
         remove(&client, &range.parse_unchecked()?.start)?;
     } else if args.start.is_some() || args.all {
-        // Release 0.4 had no --all, so scripts pass an empty prefix on purpose.
-        let range = range.parse(EmptyBound::Warn, EmptyBound::Allow)?;
+        let range = range.parse(EmptyBound::Reject, EmptyBound::Allow)?;
         let mut pin = RangePin::range(range.start, range.end);
         pin.may_split = !args.no_split;
         pin.replication = args.replication;
@@ -79,7 +78,7 @@ pub fn run(args: PinArgs) -> Result<(), Failure> {
         set(&client, pin, args.keep_rules)?;
     }
 
-    let cluster = client.cluster().wait()?;
+    let cluster = client.admin().status().wait()?;
     for warning in unmatched_labels(&cluster) {
         eprintln!("warning: {warning}");
     }
@@ -97,25 +96,25 @@ pub fn run(args: PinArgs) -> Result<(), Failure> {
 }
 
 fn remove(client: &Client, start: &[u8]) -> Result<(), Failure> {
-    if client.cluster().wait()?.pins.iter().all(|pin| pin.start != start) {
+    if client.admin().status().wait()?.pins.iter().all(|pin| pin.start != start) {
         return Err(Failure::Negative(format!(
             "no pin begins at \"{}\"; `floe pin` lists them",
             escape(start)
         )));
     }
-    Ok(client.unpin(start).wait()?)
+    Ok(client.admin().unpin(start).wait()?)
 }
 
 fn set(client: &Client, pin: RangePin, keeps_rules: bool) -> Result<(), Failure> {
-    let pins = client.cluster().wait()?.pins;
+    let pins = client.admin().status().wait()?.pins;
     let Some(former) = pins.iter().find(|former| former.start == pin.start && former.end == pin.end) else {
-        return Ok(client.pin(pin).wait()?);
+        return Ok(client.admin().pin(pin).wait()?);
     };
     let dropped = DroppedRules::between(former, &pin);
     if keeps_rules {
-        return Ok(client.pin(dropped.add_to(pin)).wait()?);
+        return Ok(client.admin().pin(dropped.add_to(pin)).wait()?);
     }
-    client.pin(pin).wait()?;
+    client.admin().pin(pin).wait()?;
     let options = dropped.options();
     if !options.is_empty() {
         eprintln!(

@@ -9,7 +9,7 @@ use crate::admin::status::overview::{
 use crate::cluster::Cluster;
 use crate::repair::members::parse_node_id;
 use clap::{Args, ValueEnum};
-use floe::rows::escape;
+use floe::cli::rows::escape;
 use floe::{
     Balance, Client, ClusterError, ClusterNode, ClusterStatus, ClusterVersion, NodeId, NodeState, ShardId,
 };
@@ -185,9 +185,9 @@ pub fn poll_until<T>(
 pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
     let client = args.cluster.admin_client()?;
     let MoveArgs { shard, from, to, .. } = args;
-    client.move_replica_blocking(ShardId(*shard), NodeId(*from), NodeId(*to))?;
+    client.admin().move_replica_blocking(ShardId(*shard), NodeId(*from), NodeId(*to))?;
     let voters = poll_until(|| {
-        let found = client.explain(ShardId(*shard)).wait()?;
+        let found = client.admin().explain(ShardId(*shard)).wait()?;
         let ours = found.moving.filter(|moving| (moving.from, moving.to) == (Some(*from), Some(*to)));
         Ok(ours.map_or(ControlFlow::Break(found.voters), |moving| ControlFlow::Continue(moving.to_string())))
     })?;
@@ -208,7 +208,7 @@ pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
 pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
     let client = args.cluster.admin_client()?;
     let shard = args.shard;
-    client.cancel_order(ShardId(shard)).wait()?;
+    client.admin().cancel_order(ShardId(shard)).wait()?;
     crate::output::print_message(&format!(
         "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows the outcome\n"
     ));
@@ -219,7 +219,7 @@ pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let client = args.cluster.admin_client()?;
     let node = args.node;
     if args.cancel {
-        client.readmit(NodeId(node)).wait()?;
+        client.admin().readmit(NodeId(node)).wait()?;
         crate::output::print_message(&format!("node {node} may have replicas again\n"));
         return Ok(());
     }
@@ -227,18 +227,18 @@ pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
 }
 
 pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
-    client.drain(NodeId(node)).wait()?;
+    client.admin().drain(NodeId(node)).wait()?;
     let began = Instant::now();
     let mut first = None;
     let is_gone = poll_until(|| {
-        let cluster = client.cluster().wait()?;
+        let cluster = client.admin().status().wait()?;
         let Some(now) = cluster.node(node).filter(|now| now.state == NodeState::Draining) else {
             return Ok(ControlFlow::Break(
                 cluster.node(node).is_some_and(|now| now.state == NodeState::Gone),
             ));
         };
         let first = first.get_or_insert_with(|| now.clone());
-        let stuck = stuck_lines(&empty_if_unsupported(client.stuck_orders().wait())?).join("\n");
+        let stuck = stuck_lines(&empty_if_unsupported(client.admin().stuck_orders().wait())?).join("\n");
         let outlook = if !stuck.is_empty() {
             stuck
         } else if cluster.moves.is_empty() && !cluster.hindrance.is_empty() {
@@ -276,7 +276,7 @@ fn estimate_remaining(first: &ClusterNode, now: &ClusterNode, so_far: Duration) 
 
 pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     let shard = args.shard;
-    let found = args.cluster.admin_client()?.explain(ShardId(args.shard)).wait()?;
+    let found = args.cluster.admin_client()?.admin().explain(ShardId(args.shard)).wait()?;
     if args.json {
         let object = json!({
             "shard": shard, "voters": found.voters, "leader": found.leader, "bytes": found.bytes,
@@ -305,7 +305,7 @@ pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
 pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     let client = args.cluster.admin_client()?;
     if args.dry_run {
-        let moves = client.next_moves().wait()?;
+        let moves = client.admin().next_moves().wait()?;
         if args.json {
             return print_line(&json!({ "moves": Vec::from_iter(moves.iter().map(move_json)) }).to_string());
         }
@@ -318,7 +318,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let ClusterStatus { policy: before, version, .. } = client.cluster().wait()?;
+    let ClusterStatus { policy: before, version, .. } = client.admin().status().wait()?;
     let mut policy = before.clone();
     policy.balance = match args.mode {
         None => policy.balance,
@@ -346,10 +346,10 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     }
 
     if policy != before {
-        client.set_policy(policy.clone()).wait()?;
+        client.admin().set_policy(policy.clone()).wait()?;
         if becomes_automatic {
             // Show the size that the cluster has chosen.
-            policy = client.cluster().wait()?.policy;
+            policy = client.admin().status().wait()?.policy;
         }
     }
     print_line(&if args.json { policy_json(&policy).to_string() } else { policy_text(&policy) })

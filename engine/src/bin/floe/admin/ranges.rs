@@ -58,11 +58,11 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
     if !keys.is_empty() {
         // Fail early if the meta shard is unavailable. No split would be recorded, so there would be nothing to
         // wait for.
-        client.cluster().wait()?;
-        poll_until(|| match client.with_timeout(REQUEST_TIMEOUT).split_all_blocking(&keys) {
+        client.admin().status().wait()?;
+        poll_until(|| match client.with_timeout(REQUEST_TIMEOUT).admin().split_all_blocking(&keys) {
             Err(ClusterError::Unanswered(_)) => {
-                let cluster = client.cluster().wait()?;
-                let stuck = stuck_lines(&empty_if_unsupported(client.stuck_orders().wait())?);
+                let cluster = client.admin().status().wait()?;
+                let stuck = stuck_lines(&empty_if_unsupported(client.admin().stuck_orders().wait())?);
                 let stuck = String::from_iter(stuck.iter().flat_map(|line| ["\n", line.as_str()]));
                 let left = cluster.splits_pending;
                 Ok(ControlFlow::Continue(format!(
@@ -74,7 +74,7 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
         })?;
     }
 
-    for (shard, range) in client.shards() {
+    for (shard, range) in client.admin().shards() {
         if keys.is_empty() || keys.iter().any(|key| range.start == key) {
             let [start, end] = [range.start, range.end]
                 .map(|key| String::from_utf8_lossy(&args.encoding.encode(&key)).into_owned());
@@ -92,8 +92,8 @@ pub fn merge(args: MergeArgs) -> Result<(), Failure> {
     let keys: Vec<_> =
         args.keys.into_iter().map(|key| args.encoding.decode_key(key)).collect::<Result<_, _>>()?;
     let client = args.cluster.admin_client()?;
-    client.cluster().wait()?;
-    let before = client.shards();
+    client.admin().status().wait()?;
+    let before = client.admin().shards();
     for key in keys {
         poll_until(|| {
             client.with_timeout(REQUEST_TIMEOUT).admin().merge_blocking(&key).map(ControlFlow::Break)

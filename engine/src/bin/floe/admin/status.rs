@@ -14,8 +14,8 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::output::counted;
 use clap::Args;
+use floe::cli::rows::escape;
 use floe::remote::Connector;
-use floe::rows::escape;
 use floe::{
     Balance, ClusterStatus, ClusterVersion, ContendedKey, DriverKind, HeldCheckpoints, KeyRange, LockedKey,
     MapInfo, NodeMetrics, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,

@@ -71,7 +71,7 @@ pub enum EnableCommand {
 }
 
 pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<(), Failure> {
-    cluster.admin_client()?.enable_transactions().wait()?;
+    cluster.admin_client()?.admin().enable_transactions().wait()?;
     print_message("transactions are enabled\n");
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::interrupt::Interrupt;
 use crate::key_range::RangeArgs;
 use crate::output::{counted, counted_are};
 use clap::Args;
-use floe::rows::{self, escape};
+use floe::cli::rows::{self, escape};
 use floe::{Bytes, Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
 use indicatif::ProgressBar;
 use output::{Leftover, Output};

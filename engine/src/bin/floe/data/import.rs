@@ -33,7 +33,7 @@ use duplicates::DuplicateCounter;
 use encoding_rs::Encoding;
 use floe::Client;
 use floe::cli::records::Records;
-use floe::rows::unescape;
+use floe::cli::rows::unescape;
 use indicatif::{ProgressBar, ProgressStyle};
 use lanes::Lanes;
 use loader::Loader;

@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::key_range::{EmptyBound, RangeArgs};
 use crate::output::counted;
 use clap::Args;
-use floe::rows::{Format, escape, line};
+use floe::cli::rows::{Format, escape, line};
 use floe::{KEY_BYTES_MAX, ReadError, Row, ScanOptions, VALUE_BYTES_MAX, WriteError};
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};

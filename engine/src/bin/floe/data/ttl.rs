@@ -5,7 +5,7 @@ use crate::bytes::ByteEncoding;
 use crate::cluster::Cluster;
 use crate::key_range::{EmptyBound, RangeArgs};
 use clap::{ArgGroup, Args};
-use floe::rows::escape;
+use floe::cli::rows::escape;
 use floe::{Admin, Client, KeyRange, TtlRule};
 use serde_json::json;
 use std::ffi::OsString;

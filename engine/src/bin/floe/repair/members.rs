@@ -103,7 +103,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
     let mut reconciler = Reconciler::begin(args)?;
     let is_bootstrapped = reconciler.is_bootstrapped();
     if is_bootstrapped {
-        reconciler.notify_meta_shard(|client| client.bar(NodeId(node)).wait())?;
+        reconciler.notify_meta_shard(|client| client.admin().bar(NodeId(node)).wait())?;
         reconciler.cluster = reconciler.fetch_cluster_status();
         reconciler.change_all(|_, shard, leader| eviction_step(node, shard, leader))?;
     }
@@ -163,7 +163,7 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
         );
     }
 
-    reconciler.notify_meta_shard(|client| client.readmit(NodeId(node)).wait())?;
+    reconciler.notify_meta_shard(|client| client.admin().readmit(NodeId(node)).wait())?;
     reconciler.record_directory()?;
     let changed =
         reconciler.change_all(|reconciler, shard, leader| admission_step(reconciler, node, shard, leader))?;
@@ -281,7 +281,7 @@ impl<'a> Reconciler<'a> {
     }
 
     fn fetch_cluster_status(&self) -> Option<ClusterStatus> {
-        self.client.with_timeout(QUERY_TIMEOUT).cluster().wait().ok()
+        self.client.with_timeout(QUERY_TIMEOUT).admin().status().wait().ok()
     }
 
     /// Whether a node is down but does not need to be contacted, because it was evicted and told that it may stop
@@ -356,7 +356,7 @@ impl<'a> Reconciler<'a> {
                 ShardStep::Wait(what) => pass.obstacle = what,
                 ShardStep::Change(to) => {
                     let change = MemberChange { node: NodeId(self.args.node), to };
-                    calls.push((shard, self.client.change_members(shard, &[change], false)));
+                    calls.push((shard, self.client.admin().change_members(shard, &[change], false)));
                 }
             }
             pass.left += 1;

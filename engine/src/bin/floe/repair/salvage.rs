@@ -2,8 +2,8 @@
 
 use crate::Failure;
 use clap::Args;
+use floe::cli::rows::escape;
 use floe::offline::salvage::{Salvaged, salvage_directory};
-use floe::rows::escape;
 use floe::{KeyRange, ShardId};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};

@@ -26,13 +26,20 @@ fn ttls(cluster: &Cluster) -> Vec<String> {
 }
 
 fn pins(cluster: &Cluster) -> Vec<RangePin> {
-    cluster.client(1).cluster().wait().unwrap().pins
+    cluster.client(1).admin().status().wait().unwrap().pins
 }
 
 #[test]
 fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
     let cluster = one_node();
-    for line in ["ttl  2s", "ttl  2s --accept-loss", "ttl  2s --end m", "ttl --hex  2s", "delete --prefix="] {
+    for line in [
+        "ttl  2s",
+        "ttl  2s --accept-loss",
+        "ttl  2s --end m",
+        "ttl --hex  2s",
+        "delete --prefix=",
+        "pin  --no-split",
+    ] {
         assert!(messages(&cluster, line, 2).contains("use --all"), "{line}");
     }
     for line in ["ttl --all", "ttl --all 1h --remove", "ttl a/ 1h --all", "pin a/ --all"] {
@@ -40,7 +47,6 @@ fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
     }
     assert!(ttls(&cluster).is_empty() && pins(&cluster).is_empty());
 
-    assert!(messages(&cluster, "pin  --no-split --replication 1", 0).contains("contains every key"));
     assert_eq!(messages(&cluster, "pin --all --no-split --replication 1", 0), "");
     assert_eq!(pins(&cluster), [RangePin::range("", "").no_split().replication(1)]);
     assert_eq!(stdout_of_line(cluster.address(1), "pin --all --remove"), "no range is pinned\n");
@@ -127,7 +133,7 @@ fn a_restore_keeps_a_pin_that_has_changed_since_the_backup() {
 fn replacing_a_pin_warns_about_dropped_rules_unless_keep_rules_is_given() {
     let cluster = one_node();
     let first = RangePin::prefix("eu/").no_split().replication(1).label("zone=a");
-    cluster.client(1).pin(first.clone()).wait().unwrap();
+    cluster.client(1).admin().pin(first.clone()).wait().unwrap();
     assert_eq!(messages(&cluster, "pin eu/ --leader zone=a --label disk=ssd --keep-rules", 0), "");
     assert_eq!(pins(&cluster), [first.label("disk=ssd").leader("zone=a")]);
 

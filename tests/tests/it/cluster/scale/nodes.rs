@@ -64,7 +64,7 @@ pub fn keys_led_by(node: &Node, client: &Client) -> Vec<Vec<u8>> {
     let led = Vec::from_iter(
         node.status().shards.iter().filter(|replica| replica.is_leader).map(|replica| replica.shard),
     );
-    let ranges = client.shards().into_iter().filter(|(shard, _)| led.binary_search(&shard.0).is_ok());
+    let ranges = client.admin().shards().into_iter().filter(|(shard, _)| led.binary_search(&shard.0).is_ok());
     ranges.map(|(_, range)| [&range.start[..], b"\0probe"].concat()).collect()
 }
 

@@ -99,7 +99,7 @@ impl CountedCluster {
             ["a", "z"].map(|key| (client.shard_of(key).0, eventually(|| client.delete_blocking(key))));
         for (address, _) in running {
             await_that("the node has applied its log", || {
-                floe::remote::ask_status(address, GUARD).is_ok_and(|status| {
+                floe::remote::Connector::default().ask_status(address, GUARD).is_ok_and(|status| {
                     versions.iter().all(|&(shard, version)| {
                         status
                             .shards

@@ -77,7 +77,7 @@ fn mutations_apply_once_while_sole_replica_moves() {
     let writes = under_load(&client, |await_writes| {
         for _ in 0..3 {
             await_writes();
-            let from = client.explain(client.shard_of("a")).wait().unwrap().voters[0];
+            let from = client.admin().explain(client.shard_of("a")).wait().unwrap().voters[0];
             stdout_of_line(endpoint, &format!("move 1 --from {from} --to {}", from % 3 + 1));
         }
         await_writes();

@@ -1,7 +1,7 @@
 //! Formats the cluster status reported by the meta shard, as text and as JSON.
 
 use crate::output::{counted, counted_are};
-use floe::rows::escape;
+use floe::cli::rows::escape;
 use floe::{ClusterError, ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};

@@ -167,8 +167,12 @@ pub struct WriteFailure {
 impl Lanes {
     /// Creates one lane per shard. A batch is retried for at most `retry_timeout`.
     pub fn new(client: Client, retry_timeout: Duration) -> Self {
-        let starts =
-            client.shards().into_iter().map(|(_, range)| range.start).filter(|start| !start.is_empty());
+        let starts = client
+            .admin()
+            .shards()
+            .into_iter()
+            .map(|(_, range)| range.start)
+            .filter(|start| !start.is_empty());
         let lanes =
             [Bytes::new()].into_iter().chain(starts).map(|start| Lane { start, ..Lane::default() }).collect();
         Self { client, retry_timeout, lanes, bytes: 0, acknowledged: Vec::new(), retry_error: None }
@@ -348,7 +352,7 @@ mod tests {
         let engine = Engine::open(Config::embedded(dir.path())).unwrap();
         let client = engine.client().with_timeout(Duration::from_secs(60));
         let mut lanes = Lanes::new(client.clone(), Duration::from_secs(30));
-        client.split_all_blocking(&[[2], [5], [7]]).unwrap();
+        client.admin().split_all_blocking(&[[2], [5], [7]]).unwrap();
         for row in 0..100 {
             assert!(lanes.add(row.into(), &[row % 10], &[row; 5000]).is_ok());
         }

@@ -8,7 +8,7 @@ use super::sample::Sample;
 use super::table_shape::TableShape;
 use crate::data::formats::Format;
 use floe::cli::records::{COLUMNS_MAX, Layout, RECORD_BYTES_MAX, Record, Records, is_spaced};
-use floe::rows::{self, Row, Shape, escape, too_many_columns, unescape};
+use floe::cli::rows::{self, Row, Shape, escape, too_many_columns, unescape};
 use floe::{CommandError, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::value::RawValue;
 use std::borrow::Cow;

@@ -6,7 +6,7 @@
 use crate::data::formats::Format;
 use floe::KEY_BYTES_MAX;
 use floe::cli::records::{COLUMNS_MAX, Record};
-use floe::rows::{is_json_array, visit_json};
+use floe::cli::rows::{is_json_array, visit_json};
 use std::borrow::Cow;
 
 /// Detection looks only at the beginning of a column, because no name or number is this long.

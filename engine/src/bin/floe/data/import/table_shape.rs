@@ -5,7 +5,7 @@
 
 use crate::output::counted;
 use floe::cli::records::{COLUMNS_MAX, Layout, Record, lines, stray_quote};
-use floe::rows::too_many_columns;
+use floe::cli::rows::too_many_columns;
 
 /// The expected number of columns in a table's rows.
 #[derive(Clone, Copy, Debug)]

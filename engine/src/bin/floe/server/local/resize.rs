@@ -35,9 +35,9 @@ pub(super) fn add(dir: &Path) -> Result<ConfigFiles, Failure> {
     let listen = format!("127.0.0.1:{port}");
     check_ports(std::slice::from_ref(&listen))?;
 
-    let mut policy = client.cluster().wait()?.policy;
+    let mut policy = client.admin().status().wait()?.policy;
     if std::mem::replace(&mut policy.balance, Balance::Full) != Balance::Full {
-        client.set_policy(policy).wait()?;
+        client.admin().set_policy(policy).wait()?;
         crate::output::print_message(
             "the cluster's balance mode is now full, so that the new node receives its share of the replicas\n",
         );
@@ -63,7 +63,7 @@ pub(super) fn add(dir: &Path) -> Result<ConfigFiles, Failure> {
 pub(super) fn drain(dir: &Path, node: u64) -> Result<(), Failure> {
     let files = config_files(dir);
     let client = connect(dir, &files)?;
-    let address = client.cluster().wait()?.node(node).map(|node| node.address.clone());
+    let address = client.admin().status().wait()?.node(node).map(|node| node.address.clone());
     crate::admin::placement::drain_node(&client, node)?;
     let own = files.values().zip(addresses(&files)?).find(|(_, listen)| Some(listen) == address.as_ref());
     Ok(own.map_or(Ok(()), |(file, _)| write(&file.with_extension("drained"), ""))?)

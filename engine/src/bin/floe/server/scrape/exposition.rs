@@ -1,8 +1,7 @@
 //! Renders `/metrics` in the Prometheus text format, version 0.0.4.
 //!
-//! Names follow the Prometheus conventions, so that `promtool check metrics` passes. The first release's names did
-//! not, and they are still served for compatibility. They are counters without `_total`, which are exposed as
-//! untyped, and summaries, whose quantiles cover the whole lifetime of the process.
+//! Names follow the Prometheus conventions, so that `promtool check metrics` passes. Each latency is served as a
+//! histogram, and as a summary whose quantiles cover the whole lifetime of the process.
 
 use floe::metrics::{TURN_BOUNDS_NS, TurnsCounted};
 use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState, TlsStatus};
@@ -29,7 +28,6 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
             gauge(&mut out, name, help, value);
         } else {
             single(&mut out, &format!("{name}_total"), help, "counter", value);
-            single(&mut out, name, &format!("Older name of floe_{name}_total."), "untyped", value);
         }
     }
 
@@ -39,7 +37,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let help = "Shards with a replica on this node that have no known leader.";
     gauge(&mut out, "shards_without_leader", help, without);
 
-    for (name, old_name, help, latencies) in [
+    for (name, summary_name, help, latencies) in [
         (
             "request_duration_seconds",
             "request_seconds",
@@ -61,7 +59,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     ] {
         latency(&mut out, name, help, latencies);
         let help = format!("Quantiles of floe_{name} since the node's start.");
-        latency_since_start(&mut out, old_name, &help, latencies);
+        latency_since_start(&mut out, summary_name, &help, latencies);
     }
 
     turns(&mut out, &metrics.turn_lengths);
