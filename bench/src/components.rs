@@ -1,6 +1,5 @@
 //! Benchmarks of single components, and the baselines that Floe is compared with.
 
-pub mod lsm;
 pub mod peer;
 pub mod put_floor;
 pub mod raft;

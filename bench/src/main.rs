@@ -35,7 +35,7 @@ mod transactions;
 use crate::analysis::{compare, figures, sum, tune};
 use crate::common::allocator;
 use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_COULD_NOT_RUN, EXIT_NOT_INSTALLED};
-use crate::components::{lsm, peer, put_floor, raft, store};
+use crate::components::{peer, put_floor, raft, store};
 use crate::operations::{elastic, idle, import, merge, split};
 use crate::read_write::{cluster, inserts, overload, soak, watch};
 use crate::transactions::{bank, counters, reads, tpcc};
@@ -119,9 +119,6 @@ enum Benchmark {
     Raft(raft::RaftOptions),
     /// Run db_bench's workloads on a single node, and on RocksDB too if db_bench is installed
     Store(store::StoreOptions),
-    /// Measure read stalls while one hot shard flushes in lsm-tree, which the durable store used up to 0.3.0
-    #[command(hide = true)]
-    Lsm(lsm::LsmOptions),
     /// Import rows while three node processes are killed one after another; requires the `floe` binary
     Import(import::ImportOptions),
     /// Grow, shrink and repair a cluster of processes under load; requires the `floe` binary
@@ -184,7 +181,6 @@ fn main() -> ExitCode {
         Benchmark::Tune(options) => tune::run(&options),
         Benchmark::Raft(options) => raft::run(&options),
         Benchmark::Store(options) => store::run(&options),
-        Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),
         Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Split(options) => split::run(&options),

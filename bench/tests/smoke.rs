@@ -426,15 +426,6 @@ fn soak_samples_memory_and_wal_and_reports_whether_they_are_bounded() {
 }
 
 #[test]
-fn lsm_finds_every_key_while_the_tree_flushes() {
-    let (ok, text) = run(&["lsm", "--keys", "2000", "--flush-rows", "200", "--seconds", "0.3"]);
-    assert!(ok, "{text}");
-    for line in ["flushing: tree's get", "flushing: tables' get", "one ingestion", "the store's apply"] {
-        assert!(text.contains(line), "{text}");
-    }
-}
-
-#[test]
 fn imported_rows_are_exported_intact_after_all_nodes_are_killed() {
     let (ok, text) = run(&["import", "--rows", "3000", "--shards", "6", "--kill-every", "0"]);
     assert!(ok && text.contains("3000 rows right, 0 lost, 0 wrong"), "{text}");

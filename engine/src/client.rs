@@ -13,8 +13,7 @@
 //! Every call has a deadline, which the core or the readers enforce. Dropping a future stops the wait, but does not
 //! cancel the command.
 
-// Rustdoc lists the methods of `Client` in the order of these modules, so keep `basics` first. The
-// methods in `compat::superseded` come last, because `compat` is declared after this module.
+// Rustdoc lists the methods of `Client` in the order of these modules, so keep `basics` first.
 mod basics;
 
 mod admin;
@@ -140,7 +139,7 @@ impl Client {
     fn post_checked(&self, request: Op) -> Started {
         let shard = request.shard();
         match &self.backend {
-            Backend::Remote(remote) if shard != ShardId::META && !remote.knows_all_shards() => {}
+            Backend::Remote(_) if shard != ShardId::META => {}
             _ => self.routing_table().check_shard(shard)?,
         }
         self.post(request)

@@ -104,8 +104,7 @@ pub struct Config {
     /// is 30 ms.
     pub heartbeat_interval: Duration,
     /// When a shard becomes idle, its followers learn of the last commit within this time, or within 1 s if that is
-    /// shorter. A shard with a member on an older release has per-shard heartbeats, and stops sending them after
-    /// being idle for this long; `Duration::MAX` means never. The default is 1 s.
+    /// shorter. The default is 1 s.
     pub quiet_after: Duration,
     /// Whether leaders serve reads under a lease, on the caller's thread and without a network round trip. Without
     /// leases, each batch of reads needs one ReadIndex round. On by default.

@@ -50,7 +50,7 @@ use floe_core::worker::MachineFactory;
 use floe_directory::checkpoint_files::CheckpointFiles;
 use floe_directory::lock::LockError;
 use floe_directory::notes;
-use floe_directory::startup::{OpenDirectory, upgrade_store_formats};
+use floe_directory::startup::OpenDirectory;
 use floe_os::clock::random;
 use floe_os::space::SpaceNeeds;
 use floe_os::vfs::DataPath;
@@ -196,6 +196,8 @@ impl Engine {
         let keyring = settings.keyring()?;
         opening.set_keyring(keyring.clone());
         let dir = opening.open_directory(&config.dir)?;
+        // This comes before listening, so that nodes that start together do not wait for each other's responses.
+        crate::upgrade::check_known_nodes(config, &dir, keyring.as_ref())?;
         let mut directory = lock(&dir)?;
         let listener = listen(config, keyring.as_deref())?;
         let (machines, background) = match machines {
@@ -223,7 +225,10 @@ impl Engine {
             parts.mailboxes.clone(),
             background.as_ref().map(BackgroundGuard::stores),
         ));
-        let needs = prepare_stores(background.as_ref(), &parts);
+        let needs: Box<dyn Fn() -> SpaceNeeds + Send> = match &background {
+            Some(background) => Box::new(background.needs()),
+            None => Box::new(SpaceNeeds::default),
+        };
         let space_monitor = space::SpaceMonitor::start(&dir, &parts.disk, directory.spare(), needs)
             .map_err(OpenError::Spawn)?;
 
@@ -671,21 +676,6 @@ fn spawn_cores(
         threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
     }
     Ok(())
-}
-
-/// Lets the durable stores use newer file formats once the cluster version allows them. Returns the function that
-/// reports how much disk space they need.
-fn prepare_stores(
-    background: Option<&BackgroundGuard>,
-    parts: &NodeParts,
-) -> Box<dyn Fn() -> SpaceNeeds + Send> {
-    if let Some(background) = background
-        && let Some(stores) = background.stores().upgrade()
-    {
-        upgrade_store_formats(&stores, parts.entry.cluster_state.clone());
-        return Box::new(background.needs());
-    }
-    Box::new(SpaceNeeds::default)
 }
 
 fn lock(dir: &DataPath) -> Result<OpenDirectory, OpenError> {

@@ -103,6 +103,7 @@ pub mod tls;
 #[doc(hidden)]
 pub mod transport;
 mod tuning;
+mod upgrade;
 
 pub use any_error::Error;
 #[cfg(feature = "cli")]

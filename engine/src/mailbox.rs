@@ -124,8 +124,6 @@ pub struct PeerSocket {
     pub peer: CoreAddr,
     /// How many cores the peer's node has.
     pub cores: u16,
-    /// The newest protocol version that the peer speaks.
-    pub version: u16,
 }
 
 /// A message to a core, other than a request for a shard. The control queue itself is unbounded, so each sender

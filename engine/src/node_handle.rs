@@ -16,7 +16,7 @@ use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
 use floe_core::op::{Op, OpClass, Reply};
-use floe_core::placement::{ClusterFeature, ClusterState, MemberState};
+use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::{spawn, spawn_on, spawn_resuming_on};
@@ -25,8 +25,8 @@ use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Change, Span};
-use floe_shard::{MemberChange, NodeId, Refusal, Seat, ShardId};
+use floe_shard::transaction::{Change, STEP_VERSION_MUTATIONS, Span, with_precise_mutations};
+use floe_shard::{CommandHead, MemberChange, NodeId, Refusal, Seat, ShardId};
 use std::sync::{Arc, OnceLock};
 
 /// How long a request may wait on this node for a leader to become known. This is longer than an election takes.
@@ -109,18 +109,6 @@ fn for_embedded(refusal: Refusal) -> Refusal {
     }
 }
 
-/// Posts a batch with mutations once the placement driver has confirmed the cluster version. This is needed only while
-/// the node's own copy of the registry does not show it, for example in a new cluster. Later writes may
-/// overtake the batch in the meantime, as they may overtake one that is rerouted.
-async fn post_if_mutations_allowed(service: Arc<Service>, mailbox: Arc<Mailbox>, mut post: Post) {
-    let slot = Arc::clone(&post.slot);
-    let checked = service.check_mutations(post.deadline).await;
-    service.upgrade_batch(&mut post.request);
-    if let Err(reply) = checked.and_then(|()| mailbox.post(post).map_err(Reply::Refused)) {
-        slot.answer(reply);
-    }
-}
-
 impl NodeHandle {
     /// Passes a short write to the core that owns its shard. `append` encodes its command in at most `bytes` bytes.
     pub(crate) fn write(
@@ -174,13 +162,14 @@ impl NodeHandle {
         }
 
         let mut post = Post { request, deadline, park_until, slot };
-        if post.request.required_feature() == Some(ClusterFeature::Mutations) {
-            let service = service()?;
-            if !service.allows_mutations() {
-                spawn(post_if_mutations_allowed(Arc::clone(service), Arc::clone(mailbox), post));
-                return Ok(());
+        // A client may have encoded a batch with mutations under the older rules of command version 5.
+        if let Op::Write { command, .. } = &mut post.request
+            && CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS
+        {
+            if let Err(Reply::Refused(refusal)) = service()?.check_machine() {
+                return Err(refusal);
             }
-            service.upgrade_batch(&mut post.request);
+            *command = with_precise_mutations(command);
         }
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers[core].take(post, state, mailbox),

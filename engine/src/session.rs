@@ -27,8 +27,6 @@ use crate::session::hits::Hits;
 use crate::session::long_frames::LongFrame;
 use crate::session::memory::{ALLOWANCE_BYTES, ClientMemory, MessageCharge, STALLED_AFTER_NS};
 use crate::tls::Cipher;
-use floe_core::compat::v5;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::{Op, OpClass, Reply};
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::protocol::control::listing::LEADERS_MAX;
@@ -76,9 +74,6 @@ pub(crate) enum SessionError {
     TooManyInfoRequests,
     #[error("a client asked for more than {LEADERS_MAX} leaders at once")]
     TooManyLeaders,
-    /// The client has no paged listings, and the shard map does not fit in a frame.
-    #[error("the cluster's shard map is too large for this client: upgrade the client")]
-    MapTooLarge,
     /// A thread pool cannot run the request, for this reason.
     #[error("{0}")]
     NoThread(String),
@@ -91,8 +86,6 @@ pub(crate) struct Session {
     /// A non-blocking socket.
     pub(super) socket: TcpStream,
     pub(crate) cipher: Option<Cipher>,
-    /// The client's protocol version.
-    protocol: ProtocolVersion,
     poller_handle: Arc<PollerHandle>,
     heard_at: AtomicU64,
     state: Mutex<State>,
@@ -162,9 +155,9 @@ impl Ticket {
 }
 
 impl State {
-    fn new(protocol: ProtocolVersion, cipher: Option<Cipher>, memory: &Arc<ClientMemory>) -> Self {
+    fn new(cipher: Option<Cipher>, memory: &Arc<ClientMemory>) -> Self {
         Self {
-            waiting: Outgoing::new(protocol),
+            waiting: Outgoing::default(),
             waiting_bytes: 0,
             sending_bytes: 0,
             sending_count: 0,
@@ -281,13 +274,12 @@ impl Session {
         number: u64,
         socket: TcpStream,
         cipher: Option<Cipher>,
-        protocol: ProtocolVersion,
         poller_handle: Arc<PollerHandle>,
         memory: &Arc<ClientMemory>,
     ) -> Arc<Self> {
-        let state = Mutex::new(State::new(protocol, cipher.clone(), memory));
+        let state = Mutex::new(State::new(cipher.clone(), memory));
         let heard_at = AtomicU64::new(clock::now());
-        let session = Arc::new(Self { number, socket, cipher, protocol, poller_handle, heard_at, state });
+        let session = Arc::new(Self { number, socket, cipher, poller_handle, heard_at, state });
         memory.register(&session);
         session
     }
@@ -352,11 +344,7 @@ impl Session {
 
     /// Tells the client that all of its unanswered requests are rejected.
     pub(crate) fn send_farewell(&self) {
-        if self.protocol.has(Feature::ControlFrames) {
-            return self.send_control(&ControlMessage::Farewell);
-        }
-        let (id, answer) = v5::farewell();
-        self.queue(|state| state.push(id, OpClass::Shard, answer.into()));
+        self.send_control(&ControlMessage::Farewell);
     }
 
     /// Responds to an admitted request. The client poller sends the response.
@@ -477,7 +465,7 @@ impl Session {
         loop {
             let mut outgoing = Outgoing::default();
             if writer.is_empty() {
-                outgoing = std::mem::replace(&mut state.waiting, Outgoing::new(self.protocol));
+                outgoing = std::mem::take(&mut state.waiting);
                 state.sending_bytes = std::mem::take(&mut state.waiting_bytes);
                 state.sending_count = outgoing.message_count();
                 state.info_requests -= std::mem::take(&mut state.info_replies_waiting);

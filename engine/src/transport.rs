@@ -1,9 +1,8 @@
 //! Establishes the connections between cores of different nodes, and accepts those of remote clients.
 //!
-//! Each pair of cores has one TCP connection, and only cores that can own the same shard are connected. A node of
-//! an older release with a different number of cores gets a full mesh. The node with the lower id dials
-//! ([`Dialer`]) and the other accepts ([`Acceptor`]). Both exchange *hellos* (`protocol/hello.rs`) with blocking
-//! calls on dedicated threads, under a timeout, and then hand the socket to its core
+//! Each pair of cores has one TCP connection, and only cores that can own the same shard are connected. The node with
+//! the lower id dials ([`Dialer`]) and the other accepts ([`Acceptor`]). Both exchange *hellos* (`protocol/hello.rs`)
+//! with blocking calls on dedicated threads, under a timeout, and then hand the socket to its core
 //! ([`crate::mailbox::Control::Accepted`]). A client's connection goes to the `gateway` instead.
 //!
 //! For example, core 0 of node 1 connects to core 0 of node 2 like this:
@@ -72,7 +71,7 @@ const STACK_BYTES: usize = 512 << 10;
 fn peer_socket(hello: &Hello, channel: Channel) -> io::Result<PeerSocket> {
     let (socket, cipher) = channel.into_parts()?;
     let peer = CoreAddr { node: hello.node, core: hello.core };
-    Ok(PeerSocket { socket: socket.into(), cipher, peer, cores: hello.cores, version: hello.protocol_max })
+    Ok(PeerSocket { socket: socket.into(), cipher, peer, cores: hello.cores })
 }
 
 /// Whether the error means that the other end has closed or reset the connection.

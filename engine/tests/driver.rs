@@ -398,9 +398,12 @@ fn requests_are_answered_at_the_request_limit_and_at_shutdown(driver: DriverKind
 fn handshake(to: std::net::SocketAddr) -> TcpStream {
     let mut socket = TcpStream::connect(to).unwrap();
     socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-    socket.write_all(&identity(1).hello(0, 0).encode()).unwrap();
+    let hello = transport::Hello { has_postscript: true, target: NodeId(2), ..identity(1).hello(0, 0) };
     let mut reply = [0; transport::REPLY_LEN];
-    socket.read_exact(&mut reply).unwrap();
+    for part in [&hello.encode()[..], &hello.postscript()] {
+        socket.write_all(part).unwrap();
+        socket.read_exact(&mut reply).unwrap();
+    }
     let reply = transport::HelloReply::parse(&reply).unwrap();
     assert_matches!(reply, transport::HelloReply::Accepted(_));
     socket

@@ -1,5 +1,5 @@
-//! Uses the documented API as an application does, to check its behavior and its type inference. `.ci/names` checks that
-//! no documented name disappears.
+//! Uses the documented API as an application does, to check its behavior and its type inference. `.ci/names` checks
+//! that no documented name disappears.
 
 use bytes::Bytes;
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
@@ -165,7 +165,7 @@ where
 }
 
 #[test]
-fn key_types_accepted_by_the_first_release_still_compile() {
+fn generic_key_types_compile() {
     let (name, mut batch) = (Name("name"), WriteBatch::new());
     batch.put(&name, "").if_absent(&name).delete_range("a", &name);
     assert_eq!(delete(&mut batch, &name), ScanOptions::prefix(&name));
@@ -241,7 +241,7 @@ impl Dump for Picture {
 }
 
 #[test]
-fn state_machine_written_for_the_first_release_still_works() {
+fn state_machine_with_only_the_required_methods_works() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines: MachineFactory = Arc::new(|_shard| Box::new(Last::default()));
     for round in 0..2_u8 {

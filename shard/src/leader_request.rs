@@ -90,22 +90,6 @@ impl LeaderRequest {
         }
     }
 
-    /// Whether the request came with extended transactions, so that nodes before release 0.4 do not understand it.
-    pub fn requires_extended_transactions(&self) -> bool {
-        matches!(
-            self,
-            Self::RaiseVersions(_)
-                | Self::Size(..)
-                | Self::ReadMany(_)
-                | Self::Claim(_)
-                | Self::Propose(..)
-                | Self::Leave(_)
-                | Self::Renew(_)
-                | Self::Changes(_)
-                | Self::Cleanup(Cleanup::CommitAll(_))
-        )
-    }
-
     /// Whether the request may wait for locks and claims.
     pub(crate) fn may_wait(&self) -> bool {
         matches!(self, Self::Read { .. } | Self::ReadMany(_) | Self::Claim(_))

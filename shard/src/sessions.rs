@@ -9,10 +9,6 @@
 //! 500 at 12:01:00. A session therefore lasts at least that long after its last write, whoever leads, and at most
 //! about twice as long under a single leader. The entry contains an index and the table's size limit, but no time,
 //! so all replicas make the same decisions.
-//!
-//! A replica of an older release stops at an `Expiry`. A shard therefore gets its first one only after the core was
-//! told that all nodes understand it. From then on the table itself records that fact, so a leader that cannot
-//! reach all nodes can continue to expire sessions.
 
 use crate::command::Stamp;
 use crate::config::SessionLimits;
@@ -31,8 +27,6 @@ const PAUSE_NS: Nanos = 50_000_000;
 #[derive(Default)]
 pub(crate) struct Sessions {
     limits: SessionLimits,
-    /// Whether all nodes of the cluster understand [`Expiry`].
-    is_expiry_known: bool,
     /// By slot.
     usage: BTreeMap<usize, TableUsage>,
     /// The `since` time and the slot of each table, oldest first.
@@ -52,10 +46,6 @@ struct TableUsage {
 impl Sessions {
     pub(crate) fn set_limits(&mut self, limits: SessionLimits) {
         self.limits = limits;
-    }
-
-    pub(crate) fn allow_expiry(&mut self, is_known: bool) {
-        self.is_expiry_known = is_known;
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -104,7 +94,7 @@ impl Sessions {
             let through = self.usage[&slot].applied;
             self.forget(slot);
             self.count(slot, table);
-            if table[slot].is_leading() && self.may_expire(&table[slot]) {
+            if table[slot].is_leading() && Self::may_expire(&table[slot]) {
                 // If the proposal is rejected, the next expiry ends these sessions as well.
                 _ = self.propose_expiry(slot, through, table);
             }
@@ -119,7 +109,7 @@ impl Sessions {
     /// that are still in the log.
     pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut ReplicaTable) -> Result<(), Refusal> {
         let replica = &table[slot];
-        if !self.may_expire(replica) {
+        if !Self::may_expire(replica) {
             return Ok(());
         }
 
@@ -135,9 +125,8 @@ impl Sessions {
         self.propose_expiry(slot, 0, table)
     }
 
-    fn may_expire(&self, replica: &Replica) -> bool {
-        let may_start_expiring = self.is_expiry_known && replica.machine.takes_long_results();
-        may_start_expiring || replica.system.sessions.expires()
+    fn may_expire(replica: &Replica) -> bool {
+        replica.machine.takes_long_results() || replica.system.sessions.expires()
     }
 
     fn propose_expiry(&self, slot: usize, through: Index, table: &mut ReplicaTable) -> Result<(), Refusal> {

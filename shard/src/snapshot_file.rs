@@ -17,7 +17,7 @@
 //! The same bytes are sent to a follower and may become its file, which is why they contain neither the replica id
 //! nor the generation.
 //!
-//! A snapshot is written in the lowest version that can represent it, so that older releases can read it. Version 2
+//! A snapshot is written in the lowest version that can represent it. Version 2
 //! has no sessions. Version 3 has a session table that has not applied an [`Expiry`](crate::Expiry), and no other
 //! system state. Version 4 covers everything else.
 

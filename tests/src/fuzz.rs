@@ -11,6 +11,7 @@
 //! against a buggy writer.
 
 pub mod backup_manifest;
+mod control;
 pub mod csv;
 pub mod cursor;
 pub mod peers;
@@ -27,7 +28,7 @@ use floe_core::op::Op;
 use floe_core::placement::recovery::{RecoveryRequest, StoredPlan};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
-    Info, MapInfo, NodeStatus, check_body, decode, decode_info, encode, encode_info, parse_client_header,
+    Info, check_body, decode, decode_info, encode, encode_info, parse_client_header,
 };
 use floe_core::protocol::control::{ControlMessage, ControlRequest};
 use floe_core::protocol::transaction::{TransactionMessage, TransactionRequest};
@@ -148,10 +149,13 @@ fn frames() -> Vec<Vec<u8>> {
     let read = Request::Read { shard: ShardId(2), range_epoch: 1, query, consistency };
     let messages = vec![request(1, Request::Write { shard: ShardId(1), command: put }), request(2, read)];
     let batch = PeerBatch { messages, ..PeerBatch::default() };
-    let nodes = MapInfo { nodes: vec![1], addresses: vec!["host:1".into()], ..MapInfo::default() };
-    let infos = [Info::AskMap { known: 3 }, Info::Map(nodes), Info::Status(NodeStatus::default())];
+    let infos = [Info::ForgetStore { node: 3 }, Info::Forgotten { refusal: "it is a member".into() }];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
-    infos.chain([encode_frame(&batch), short_rows(), short_client_rows()]).chain(control_frames()).collect()
+    infos
+        .chain([encode_frame(&batch), short_rows(), short_client_rows()])
+        .chain(control_frames())
+        .chain(control::examples())
+        .collect()
 }
 
 fn short_rows() -> Vec<u8> {
@@ -173,7 +177,7 @@ fn short_rows() -> Vec<u8> {
 fn short_client_rows() -> Vec<u8> {
     let shard = ShardId(1);
     let get = codec::PlainRequest::Get { shard, range_epoch: 2, consistency: Consistency::Linearizable };
-    let mut frames = codec::PlainFrames::new(floe_core::features::ProtocolVersion::NEWEST);
+    let mut frames = codec::PlainFrames::default();
     frames.request(1, 1_000_000, get, b"key");
     frames.request(2, 1_000_000, codec::PlainRequest::Write { shard }, b"command");
     frames.written(3, 9);
@@ -303,7 +307,7 @@ fn example_boot_record() -> BootRecord {
         boot_epoch: 4,
         settled: true,
         knew_splits: true,
-        knew_versions: true,
+        may_roll_back: true,
         has_frames: true,
         id_cores: 8,
         founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },

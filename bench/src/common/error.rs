@@ -38,8 +38,6 @@ pub enum BenchError {
     TooFewSamples { every: f64, seconds: f64, least: usize },
     #[error("only cluster and ycsb accept multiple values for --shards")]
     NoSweep,
-    #[error("lsm-tree failed: {0}")]
-    Tables(#[from] lsm_tree::Error),
     #[error("no floe binary at {path}; run `cargo build --release -p floe`, or pass --floe PATH")]
     NoFloeBinary { path: PathBuf },
     #[error("{message}")]

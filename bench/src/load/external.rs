@@ -87,7 +87,7 @@ impl ExternalCluster {
         let status = clients[0].admin().status().wait()?;
         let nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.state == NodeState::Up).cloned());
 
-        prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running)?);
+        prefix::set(key_prefix::choose_prefix(&client, &setup.running)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
         shards::check_role(&client, shards)?;
 
@@ -219,8 +219,6 @@ impl ExternalCluster {
                 .connector
                 .ask_load_metrics(address, REQUEST_TIMEOUT)
                 .map_err(|why| format!("node {node}: {why}"))?;
-            let metrics = metrics
-                .ok_or_else(|| format!("node {node} does not report metrics; upgrade it to release 0.4"))?;
             self.metrics.lock().insert((*node, metrics.boot_epoch), metrics);
             Ok(())
         };

@@ -15,18 +15,19 @@
 //! +---------------------------------------------------------------------+---------------------------+
 //! ```
 //!
-//! The format version is 2, or 3 for a cluster that was bootstrapped with `boundaries`. In version 3 the boundary
-//! keys follow the members, each preceded by its length as a u32. Version 4 is for a cluster with chosen shard ids,
-//! which earlier releases must not open, because they would create other shards. It has any boundaries, and then
-//! [`BootRecord::id_cores`] as a u16.
+//! The members are followed by any boundary keys, each preceded by its length as a u32, and then by
+//! [`BootRecord::id_cores`] as a u16. That is format version 5, which no release before 0.7 opens.
+//!
+//! While the node may still go back to release 0.6, it writes the lowest version that can hold the record. Version 4
+//! has the same layout, version 3 lacks `id_cores`, and version 2 lacks the boundaries too.
 //!
 //! | flag bit | meaning |
 //! |---|---|
 //! | 0 | The node has settled at least once, so all its initial shards are in the WAL. From then on, a missing stream means a lost disk and never a new node. |
-//! | 1, 2 | The [`BootstrapStage`]. Older builds bootstrap the cluster at their first start and write 0 here, so 0 is `Bootstrapped`. |
-//! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
-//! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
-//! | 5 | Each stream in which the node has settled has a frame. Releases before 0.6 clear this bit, because a core without shards or leases may write none. |
+//! | 1, 2 | The [`BootstrapStage`]. |
+//! | 3 | The directory was created by a release that supports splits. |
+//! | 4 | Unused. |
+//! | 5 | Each stream in which the node has settled has a frame. Before release 0.6, an idle core might write none. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -38,10 +39,10 @@ const MAGIC: &[u8; 8] = b"FLOENODE";
 const VERSION: u32 = 2;
 const VERSION_WITH_BOUNDARIES: u32 = 3;
 const VERSION_WITH_ID_CORES: u32 = 4;
+const VERSION_WITHOUT_ROLLBACK: u32 = 5;
 const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
-const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
 const FLAG_HAS_FRAMES: u32 = 1 << 5;
 
 /// Why a file is not a valid boot record. The message is meant to follow the file's name.
@@ -51,7 +52,7 @@ pub enum BootRecordError {
     Magic,
     #[error("its checksum does not match")]
     Checksum,
-    #[error("its format version is {0}; this build supports {VERSION} to {VERSION_WITH_ID_CORES}")]
+    #[error("its format version is {0}; this build supports {VERSION} to {VERSION_WITHOUT_ROLLBACK}")]
     Version(u32),
     #[error("it claims {sets} stream sets and {members} members in {bytes} bytes")]
     Length { sets: usize, members: usize, bytes: usize },
@@ -187,8 +188,8 @@ pub struct BootRecord {
     pub settled: bool,
     /// Whether the directory is known to have been created by a release that supports splits.
     pub knew_splits: bool,
-    /// Whether only releases with a cluster version (0.4 and later) have run on the directory.
-    pub knew_versions: bool,
+    /// Whether release 0.6 may open the directory. Once this is false, it stays false.
+    pub may_roll_back: bool,
     /// Whether each of the [settled streams](BootRecord::settled_streams) is known to have a frame.
     pub has_frames: bool,
     /// The stream sets, oldest first. The last one is in use, and the others are waiting to be removed.
@@ -227,7 +228,9 @@ impl BootRecord {
 
     /// The oldest version that can hold the record.
     fn format_version(&self) -> u32 {
-        if self.id_cores > 0 {
+        if !self.may_roll_back {
+            VERSION_WITHOUT_ROLLBACK
+        } else if self.id_cores > 0 {
             VERSION_WITH_ID_CORES
         } else if self.founding.boundaries.is_empty() {
             VERSION
@@ -243,7 +246,6 @@ impl BootRecord {
         out.put_u32_le(self.format_version());
         let flags = if self.settled { FLAG_SETTLED } else { 0 }
             | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
-            | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 }
             | if self.has_frames { FLAG_HAS_FRAMES } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
@@ -265,7 +267,7 @@ impl BootRecord {
             out.put_u64_le(member.0);
         }
         out.extend(self.founding.boundary_bytes());
-        if self.id_cores > 0 {
+        if self.format_version() >= VERSION_WITH_ID_CORES {
             out.put_u16_le(self.id_cores);
         }
 
@@ -289,7 +291,7 @@ impl BootRecord {
 
         let mut rest = &body[8..];
         let version = rest.get_u32_le();
-        if !(VERSION..=VERSION_WITH_ID_CORES).contains(&version) {
+        if !(VERSION..=VERSION_WITHOUT_ROLLBACK).contains(&version) {
             return Err(BootRecordError::Version(version));
         }
 
@@ -305,7 +307,7 @@ impl BootRecord {
         let shards = rest.get_u32_le();
         let replication = rest.get_u32_le();
         let mut id_cores = 0;
-        if version == VERSION_WITH_ID_CORES
+        if version >= VERSION_WITH_ID_CORES
             && let Some((before, last)) = rest.split_last_chunk()
         {
             id_cores = u16::from_le_bytes(*last);
@@ -317,7 +319,8 @@ impl BootRecord {
         let has_valid_length = boundary_bytes.is_some_and(|boundary_bytes| match version {
             VERSION => boundary_bytes == 0,
             VERSION_WITH_BOUNDARIES => boundary_bytes > 0,
-            _ => id_cores > 0,
+            VERSION_WITH_ID_CORES => id_cores > 0,
+            _ => true,
         });
         if set_count == 0 || !has_valid_length {
             return Err(BootRecordError::Length { sets: set_count, members, bytes: rest.len() });
@@ -337,7 +340,6 @@ impl BootRecord {
 
         let founding = Founding { members, shards, replication, boundaries };
         let knew_splits = flags & FLAG_KNEW_SPLITS != 0;
-        let knew_versions = flags & FLAG_KNEW_VERSIONS != 0;
         Ok(Self {
             cluster,
             node,
@@ -348,7 +350,7 @@ impl BootRecord {
             boot_epoch,
             settled,
             knew_splits,
-            knew_versions,
+            may_roll_back: version < VERSION_WITHOUT_ROLLBACK,
             has_frames: flags & FLAG_HAS_FRAMES != 0,
             sets,
         })
@@ -380,7 +382,7 @@ pub(crate) mod tests {
             boot_epoch: 4,
             settled: true,
             knew_splits: true,
-            knew_versions: true,
+            may_roll_back: true,
             has_frames: true,
             sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
         }
@@ -399,17 +401,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn record_with_chosen_ids_has_a_version_that_earlier_releases_reject() {
+    fn record_has_version_5_unless_the_node_may_roll_back() {
         for boundaries in [Vec::new(), vec![b"m".to_vec()]] {
-            let founding = Founding { boundaries, ..record().founding };
-            let record = BootRecord { founding, id_cores: 32, ..record() };
-            let bytes = record.encode();
-            assert_eq!(bytes[8..12], 4u32.to_le_bytes());
-            assert_eq!(BootRecord::decode(&bytes), Ok(record));
+            for (may_roll_back, id_cores, version) in [(true, 32, 4u32), (false, 32, 5), (false, 0, 5)] {
+                let founding = Founding { boundaries: boundaries.clone(), ..record().founding };
+                let record = BootRecord { founding, id_cores, may_roll_back, ..record() };
+                let bytes = record.encode();
+                assert_eq!(bytes[8..12], version.to_le_bytes());
+                assert_eq!(BootRecord::decode(&bytes), Ok(record));
+            }
         }
     }
 
-    /// Older builds bootstrap the cluster at their first start and record no stage. This is such a record, for node
+    /// Release 0.1 bootstrapped the cluster at its first start and recorded no stage. This is such a record, for node
     /// 3 of nodes 1 to 3 in cluster 7.
     #[test]
     fn record_without_a_stage_decodes_as_bootstrapped() {

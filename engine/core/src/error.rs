@@ -23,8 +23,7 @@ pub enum ClusterError {
     /// The role in the client's certificate lacks the permission that the text names. Nothing was changed.
     #[error("denied: {0}")]
     Denied(String),
-    /// The cluster has no meta shard yet, for example because a node still runs an older release. Nothing was
-    /// changed.
+    /// The cluster has no meta shard yet, because not all of its founders have started. Nothing was changed.
     #[error("the cluster has no meta shard: {0}")]
     NoMetaShard(String),
     /// No response arrived, for the given reason. If the call asked for a change, that change may have been made.

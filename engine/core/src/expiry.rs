@@ -38,7 +38,7 @@ mod tasks;
 mod tests;
 
 pub(crate) use leader_sweeps::LeaderSweeps;
-pub use tasks::{ExpiryTask, Sweep, Sweeper};
+pub use tasks::{ExpiryTask, Sweep};
 
 use crate::placement::ttl::{Rule, Rules};
 use bytes::Bytes;
@@ -55,9 +55,6 @@ pub(crate) const RULES_KEY: &[u8] = b"ttl/rules";
 pub(crate) const MARKS_PREFIX: &[u8] = b"ttl/mark/";
 /// The maximum number of concurrent sweeps among the shards that one node leads.
 const SWEEPS_MAX: usize = 16;
-/// The same limit while the placement driver runs all sweeps itself, and therefore holds their pages in its own
-/// memory.
-const DRIVER_SWEEPS_MAX: usize = 2;
 /// The number of batches that a sweep has in flight while it is on time, and the maximum.
 const WINDOW_MIN: usize = 2;
 const WINDOW_MAX: usize = 64;
@@ -302,10 +299,10 @@ impl Expiry {
     }
 
     /// Collects the results of surveys and sweeps, and starts the next sweeps. Returns the number of rows deleted.
-    pub fn poll_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
+    pub fn poll_tasks(&mut self, now: Nanos, start: impl FnMut(ExpiryTask)) -> u64 {
         self.collect_surveys(now);
         let deleted = self.collect_sweeps(now);
-        self.start_sweeps(sweeper, start);
+        self.start_sweeps(start);
         deleted
     }
 
@@ -362,22 +359,18 @@ impl Expiry {
         deleted
     }
 
-    fn start_sweeps(&mut self, sweeper: Sweeper, mut start: impl FnMut(ExpiryTask)) {
-        let sweeps_max = match sweeper {
-            Sweeper::PlacementDriver => DRIVER_SWEEPS_MAX,
-            Sweeper::Leader => SWEEPS_MAX,
-        };
+    fn start_sweeps(&mut self, mut start: impl FnMut(ExpiryTask)) {
         let mut running = BTreeMap::<Option<u64>, usize>::new();
         for (node, _) in self.sweeps.values() {
             *running.entry(*node).or_default() += 1;
         }
         for (&node, due) in &mut self.due {
-            for _ in running.get(&node).copied().unwrap_or(0)..sweeps_max {
+            for _ in running.get(&node).copied().unwrap_or(0)..SWEEPS_MAX {
                 let Some(id) = due.pop() else { break };
                 debug_assert!(!self.sweeps.contains_key(&id), "{id:?} is already being swept");
                 let track = &self.tracks[&id];
                 let sweep = Arc::new(Sweep::new(track.due_through, track.window));
-                start(ExpiryTask::Sweep(track.marks[0].rest.clone(), sweeper, Arc::downgrade(&sweep)));
+                start(ExpiryTask::Sweep(track.marks[0].rest.clone(), Arc::downgrade(&sweep)));
                 self.sweeps.insert(id, (node, sweep));
             }
         }

@@ -15,11 +15,9 @@
 //! | [`merge`] | executes the shard merges that the placement driver orders |
 //! | [`views`] | the read-only states that a core publishes or holds for readers |
 //! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
-//! | [`compat`] | translates messages for the nodes and clients of earlier releases |
 //! | [`protocol`] | the messages between processes, and their encodings |
 //! | [`op`] | requests and their replies |
 //! | [`placement`] | cluster management: the registry, the placement driver, the planner and recovery |
-//! | [`features`] | the features of the protocol, and the version that introduced each |
 //!
 //! Each module depends only on those below it in the table. This crate is an internal part of `floe` and has no
 //! stable interface, apart from the types that `floe` re-exports.
@@ -29,10 +27,8 @@
 
 pub mod boot_record;
 pub mod bounds;
-pub mod compat;
 pub mod error;
 pub mod expiry;
-pub mod features;
 pub mod health;
 pub mod initial_ids;
 pub mod key_text;

@@ -1,16 +1,13 @@
 //! [`Op`] is any request that is routed to a shard's leader or to a node, and [`Reply`] is its result.
 //!
-//! Clients, mailboxes, cores and gateways handle requests only in this form. Neither type is part of the released
-//! API, so both can gain variants. `protocol/ops.rs` converts them to and from the messages that travel between
-//! processes.
+//! Clients, mailboxes, cores and gateways handle requests only in this form. `protocol/ops.rs` converts them to and
+//! from the messages that travel between processes.
 
 mod meta;
-mod required_feature;
 mod transaction;
 
 pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
-pub(crate) use required_feature::feature_of_batch;
 pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
 
 use crate::placement::MetaRequest;
@@ -219,15 +216,6 @@ impl Op {
             **request,
             LeaderRequest::Changes(ChangesRequest::Poll { wait_policy: WaitPolicy::Write, .. })
         )
-    }
-
-    /// Whether the op belongs to a watch or to TTL expiry.
-    pub fn needs_finished_upgrade(&self) -> bool {
-        match self {
-            Self::Leader(_, request) => matches!(**request, LeaderRequest::Changes(_)),
-            Self::Meta(request) => matches!(**request, MetaRequest::Ttls | MetaRequest::SetTtl(..)),
-            _ => false,
-        }
     }
 
     /// The view in which a scan continues. The node that holds the view serves the op, even if it is not the

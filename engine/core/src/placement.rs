@@ -90,6 +90,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 pub mod ttl;
+mod upgrade;
 mod version;
 
 pub(crate) use cluster_log::ClusterLog;
@@ -104,7 +105,7 @@ pub use merges::MergeOrder;
 pub use meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, unpack};
 pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
-pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};
+pub(crate) use registry::MoveRecord;
+pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
-pub(crate) use version::KnownVersion;
 pub use version::{ClusterFeature, ClusterVersion, VersionError};

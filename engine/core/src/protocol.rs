@@ -5,8 +5,7 @@
 //!
 //! After that, both ends send frames ([`codec`]). A frame carries either a batch of reads, writes and Raft
 //! messages, or a [`control`] message, which includes the messages of a [`transaction`]. [`ops`] chooses the
-//! message for each op and reply. Peers up to protocol 5 have no control frames, and [`v5`](crate::compat::v5)
-//! translates control messages for them.
+//! message for each op and reply.
 
 pub mod codec;
 pub mod control;

@@ -47,8 +47,6 @@ pub enum Input {
         peer: CoreAddr,
         /// How many cores its node has.
         cores: u16,
-        /// The newest protocol version that it speaks.
-        version: u16,
     },
     /// A connection was closed. Frames in either direction may have been lost.
     PeerDown {

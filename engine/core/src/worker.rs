@@ -156,7 +156,7 @@ pub struct Worker {
     phase: Phase,
     /// Connections that were established before the core started running, with each peer's core count and protocol
     /// version.
-    early_peers: BTreeMap<CoreAddr, (u16, u16)>,
+    early_peers: BTreeMap<CoreAddr, u16>,
     early_core_messages: Vec<CoreMessage>,
     early_tuning: Option<Arc<CoreTuning>>,
 }
@@ -171,6 +171,7 @@ impl Worker {
                 founding: config.founding.clone(),
                 cores: config.cores,
                 new_store_uuid: config.new_store_uuid,
+                may_roll_back: config.cluster_state.as_ref().is_some_and(|state| state.may_roll_back()),
             };
             Box::new(Boot::new(identity, &mut effects.disk))
         });
@@ -276,11 +277,11 @@ impl Worker {
     fn handle_input(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         match (&mut self.phase, input) {
             (Phase::Running(running), input) => running.take(now, input, effects)?,
-            (_, Input::PeerUp { peer, cores, version }) => {
+            (_, Input::PeerUp { peer, cores }) => {
                 // A connection with a different core count is left over from that node's previous process.
                 self.early_peers
-                    .retain(|other, (other_cores, _)| other.node != peer.node || *other_cores == cores);
-                self.early_peers.insert(peer, (cores, version));
+                    .retain(|other, other_cores| other.node != peer.node || *other_cores == cores);
+                self.early_peers.insert(peer, cores);
             }
             (_, Input::PeerDown { peer }) => {
                 self.early_peers.remove(&peer);
@@ -346,8 +347,8 @@ impl Worker {
         if let Some(tuning) = self.early_tuning.take() {
             running.tune(now, &tuning);
         }
-        for (peer, (cores, version)) in std::mem::take(&mut self.early_peers) {
-            running.peer_up(now, peer, cores, version);
+        for (peer, cores) in std::mem::take(&mut self.early_peers) {
+            running.peer_up(now, peer, cores);
         }
         for message in std::mem::take(&mut self.early_core_messages) {
             running.on_core(now, &message, effects);

@@ -10,11 +10,10 @@
 use crate::lock::{DirLock, LockError, lock_dir};
 use crate::machine_kind::{self, KindRecord};
 use floe_core::metrics::CoreMetrics;
-use floe_core::placement::{ClusterFeature, ClusterState};
 use floe_core::seam::Failure;
 use floe_os::space::Spare;
 use floe_os::vfs::DataPath;
-use floe_store::{BackgroundGuard, Formats, Stores};
+use floe_store::BackgroundGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -71,15 +70,5 @@ fn remove_strays(store: &BackgroundGuard, cores: Vec<Arc<CoreMetrics>>) {
     store.keep_staged(|shard| cores.iter().any(|core| core.leaders.lock().contains_key(&shard)));
     store.remove_strays_once(move || {
         cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
-    });
-}
-
-/// Lets the store write newer file formats as soon as the cluster version allows them.
-pub fn upgrade_store_formats(stores: &Stores, cluster_state: Arc<ClusterState>) {
-    stores.upgrade_when(move || match cluster_state.cluster_version() {
-        version if version.has(ClusterFeature::PrefixMarkers) => Formats::PrefixMarkers,
-        version if version.has(ClusterFeature::CompactIndexes) => Formats::CompactIndexes,
-        version if version.has(ClusterFeature::NewStoreFormats) => Formats::CompressionAndCuts,
-        _ => Formats::Legacy,
     });
 }

@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::error::ClusterError;
 use floe_core::key_text::escape;
 use floe_core::op::HeldView;
-use floe_core::placement::{ClusterStatus, ClusterVersion, RangePin};
+use floe_core::placement::{ClusterStatus, RangePin};
 use floe_shard::KeyRange;
 use floe_shard::transaction::Span;
 use std::collections::BTreeSet;
@@ -72,13 +72,7 @@ pub(super) fn restore_layout(
     let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.admin().shards() };
     for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
         let Some(pin) = pins.iter().find(|pin| forbids_split(pin, key)) else { continue };
-        // A merge would lock out older releases, and that decision belongs to the operator.
-        let refusal = if cluster.version >= ClusterVersion::V0_4 {
-            rejection_reason(reporter.retry(|| client.admin().merge_blocking(key)))?
-        } else {
-            Some("`floe merge` removes it".into())
-        };
-        if let Some(why) = refusal {
+        if let Some(why) = rejection_reason(reporter.retry(|| client.admin().merge_blocking(key)))? {
             reporter
                 .warn(format!("the cluster's own boundary \"{}\" divides the pin {pin}: {why}", escape(key)));
         }

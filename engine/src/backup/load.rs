@@ -11,7 +11,6 @@ use super::{BackupError, Options, Progress, Reporter, layout, ttls, versions};
 use crate::client::scan::ScanOptions;
 use crate::client::{Call, Client};
 use crate::error::{ReadError, WriteError, WriteOutcome};
-use floe_core::placement::ClusterFeature;
 use floe_shard::transaction::Span;
 use floe_shard::{Consistency, KeyRange, WriteBatch};
 use std::collections::VecDeque;
@@ -19,9 +18,6 @@ use std::path::Path;
 
 /// The maximum number of batches in flight.
 const BATCHES_MAX: usize = 16;
-const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may reuse earlier versions, and restored \
-                           boundaries will not be merged automatically; run `floe upgrade finish` before a restore to \
-                           avoid both";
 
 /// The index of a file, and the range of its keys to restore.
 type FileRange = (usize, KeyRange);
@@ -87,16 +83,12 @@ pub fn restore(
     }
 
     let cluster = reporter.retry(|| client.admin().status().wait())?;
-    if cluster.version.has(ClusterFeature::VersionFloors) {
-        match versions::raise(client, &manifest, &range, &mut reporter) {
-            // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
-            Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why))) => {
-                reporter.warn(format!("rows may reuse earlier versions: {why}"));
-            }
-            raised => raised?,
+    match versions::raise(client, &manifest, &range, &mut reporter) {
+        // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
+        Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why))) => {
+            reporter.warn(format!("rows may reuse earlier versions: {why}"));
         }
-    } else {
-        reporter.warn(OLD_CLUSTER.into());
+        raised => raised?,
     }
     layout::restore_layout(client, &manifest, &range, &cluster, &mut reporter)?;
 
@@ -117,12 +109,8 @@ pub fn restore(
     }
     await_batches(client, &mut in_flight, 0, &mut reporter)?;
 
-    if cluster.version.has(ClusterFeature::AutomaticBoundaries) {
-        layout::mark_automatic(client, &manifest, &range, &mut reporter)?;
-    }
-    if cluster.version.has(ClusterFeature::Expiry) || !manifest.ttls.is_empty() {
-        ttls::restore(client, &manifest, &range, options, &mut reporter)?;
-    }
+    layout::mark_automatic(client, &manifest, &range, &mut reporter)?;
+    ttls::restore(client, &manifest, &range, options, &mut reporter)?;
     Ok(reporter.progress)
 }
 

@@ -15,8 +15,8 @@
 //! end        CRC-64/NVME of all before this line
 //! ```
 //!
-//! The starred lines and columns do not exist in format 1. That format stores the snapshot's time in a separate
-//! file named `moment`, which release 0.3.0 neither writes nor reads.
+//! The starred lines and columns do not exist in format 1, which is only read. That format stores the snapshot's time
+//! in a separate file named `moment`.
 //!
 //! While the backup is running, the manifest is named `unfinished` and lacks the `end` line. A `file` line is
 //! appended for each file once it is durable. A directory that contains a file named `manifest` therefore holds a
@@ -45,7 +45,7 @@ pub(super) const TEMPORARY_MANIFEST: &str = "manifest.new";
 /// The backup formats. The discriminant is the format's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
-    /// Uncompressed. Release 0.3.0 can restore this format.
+    /// Uncompressed. It is no longer written.
     Plain = 1,
     Compressed = 2,
 }
@@ -116,7 +116,7 @@ pub struct Manifest {
 impl Manifest {
     pub(super) fn new(dir: &Path, id: u128, range: KeyRange) -> Self {
         Self {
-            format: Format::Plain,
+            format: Format::Compressed,
             dir: dir.into(),
             id,
             range,
@@ -181,13 +181,18 @@ impl Manifest {
                 .map(|manifest| (manifest, Some(path))));
         };
 
+        // A backup in format 1 cannot be continued, so it starts over.
+        if manifest.format == Format::Plain {
+            return Ok(Some((manifest, Some(path))));
+        }
+
         for (path, contents) in (0..).map(|file| manifest.path_of(file)).zip(&manifest.files) {
             let found = files::if_found(path.metadata()).map_err(BackupError::file(&path))?;
             if found.is_none_or(|found| found.len() != contents.bytes) {
                 return Ok(Some((manifest, Some(path))));
             }
         }
-        Ok(Some((manifest.with_snapshot_time()?, None)))
+        Ok(Some((manifest, None)))
     }
 
     fn with_snapshot_time(mut self) -> Result<Self, BackupError> {
@@ -291,9 +296,7 @@ impl Manifest {
             self.id,
             range(&self.range.start, &self.range.end)
         );
-        if self.format != Format::Plain
-            && let Some(seconds) = self.taken_at
-        {
+        if let Some(seconds) = self.taken_at {
             text += &format!("moment\t{seconds}\n");
         }
         if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) = self.splitting {
@@ -316,23 +319,15 @@ impl Manifest {
             let KeyRange { start, end } = span.to_range();
             text += &format!("shard\t{shard}\t{}\t{index}\t{node}\t{number}\n", range(&start, &end));
         }
-        text.extend(self.files.iter().map(|file| self.file_line(file)));
+        text.extend(self.files.iter().map(Self::file_line));
         text
     }
 
-    fn file_line(&self, FileSummary { rows, bytes, checksum, version_max }: &FileSummary) -> String {
-        match self.format {
-            Format::Plain => format!("file\t{rows}\t{bytes}\t{checksum:016x}\n"),
-            Format::Compressed => format!("file\t{rows}\t{bytes}\t{checksum:016x}\t{version_max}\n"),
-        }
+    fn file_line(FileSummary { rows, bytes, checksum, version_max }: &FileSummary) -> String {
+        format!("file\t{rows}\t{bytes}\t{checksum:016x}\t{version_max}\n")
     }
 
     pub(super) fn save_unfinished(&self) -> Result<(), BackupError> {
-        if self.format == Format::Plain
-            && let Some(seconds) = self.taken_at
-        {
-            self.replace(SNAPSHOT_TIME_FILE, &format!("{seconds}\n"))?;
-        }
         self.replace(UNFINISHED, &self.text())
     }
 
@@ -360,7 +355,7 @@ impl Manifest {
         let path = self.dir.join(UNFINISHED);
         let appended = files::sync_dir(&self.dir).and_then(|()| {
             let mut file = OpenOptions::new().append(true).open(&path)?;
-            file.write_all(String::from_iter(contents.iter().map(|file| self.file_line(file))).as_bytes())?;
+            file.write_all(String::from_iter(contents.iter().map(Self::file_line)).as_bytes())?;
             file.sync_all()
         });
         appended.map_err(BackupError::file(&path))?;

@@ -12,7 +12,7 @@ use super::manifest::{FileSummary, Format, Manifest};
 use super::{BackupError, files};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
-use floe_core::key_text::{tsv_line, unescape};
+use floe_core::key_text::unescape;
 use floe_shard::{KEY_BYTES_MAX, Row, VALUE_BYTES_MAX};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -57,14 +57,9 @@ impl Write for ChecksummedFile {
     }
 }
 
-enum FileSink {
-    Plain(ChecksummedFile),
-    Compressed(zstd::Encoder<'static, ChecksummedFile>),
-}
-
 pub(super) struct RowsWriter {
     path: PathBuf,
-    sink: FileSink,
+    sink: zstd::Encoder<'static, ChecksummedFile>,
     contents: FileSummary,
 }
 
@@ -72,40 +67,26 @@ impl RowsWriter {
     /// Creates the file with this index in the manifest.
     pub(super) fn create(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
         let path = manifest.path_of(file);
-        let sink = files::create(&path).map(ChecksummedFile::new).and_then(|file| match manifest.format {
-            Format::Plain => Ok(FileSink::Plain(file)),
-            Format::Compressed => zstd::Encoder::new(file, ZSTD_LEVEL).map(FileSink::Compressed),
-        });
+        let sink = files::create(&path)
+            .map(ChecksummedFile::new)
+            .and_then(|file| zstd::Encoder::new(file, ZSTD_LEVEL));
         let sink = sink.map_err(BackupError::file(&path))?;
         Ok(Self { path, sink, contents: FileSummary::default() })
     }
 
     pub(super) fn write(&mut self, rows: &[Row]) -> Result<(), BackupError> {
         self.contents.rows += rows.len() as u64;
-        let written = match &mut self.sink {
-            FileSink::Plain(file) => {
-                let text = String::from_iter(rows.iter().map(|row| tsv_line(&row.key, &row.value.value)));
-                file.write_all(text.as_bytes())
-            }
-            FileSink::Compressed(encoder) => {
-                let mut lines = Vec::new();
-                for Row { key, value } in rows {
-                    push_field(&mut lines, key, b'\t');
-                    push_field(&mut lines, &value.value, b'\n');
-                    self.contents.version_max = self.contents.version_max.max(value.version);
-                }
-                encoder.write_all(&lines)
-            }
-        };
-        written.map_err(BackupError::file(&self.path))
+        let mut lines = Vec::new();
+        for Row { key, value } in rows {
+            push_field(&mut lines, key, b'\t');
+            push_field(&mut lines, &value.value, b'\n');
+            self.contents.version_max = self.contents.version_max.max(value.version);
+        }
+        self.sink.write_all(&lines).map_err(BackupError::file(&self.path))
     }
 
     pub(super) fn finish(self) -> Result<FileSummary, BackupError> {
-        let file = match self.sink {
-            FileSink::Plain(file) => Ok(file),
-            FileSink::Compressed(encoder) => encoder.finish(),
-        };
-        let contents = file.and_then(|ChecksummedFile { file, digest }| {
+        let contents = self.sink.finish().and_then(|ChecksummedFile { file, digest }| {
             file.sync_all()?;
             Ok(FileSummary { bytes: file.metadata()?.len(), checksum: digest.finalize(), ..self.contents })
         });

@@ -2,13 +2,12 @@
 //! records the metadata that a restore needs, such as pins and TTLs.
 
 use super::holders::{CheckpointHolders, CheckpointListing, unavailable_error};
-use super::manifest::{Format, Manifest, Splitting};
+use super::manifest::{Manifest, Splitting};
 use super::{BackupError, Reporter, layout};
 use crate::client::Client;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
 use floe_core::op::{HeldView, Outcome, Reply};
-use floe_core::placement::ClusterFeature;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -46,7 +45,6 @@ pub(super) fn take_checkpoints(
         // An outer error may be retried, whereas an inner error is final.
         match snapshot(client, manifest, cluster.shards) {
             Ok(shards) => Ok(Ok(shards)),
-            Err(Reply::Refused(Refusal::Disabled { reason: why })) => Ok(Err(ReadError::Unavailable(why))),
             Err(failure) => match read_failure(failure) {
                 error @ ReadError::Busy(BusyReason::DiskFull) if clock::now() > began + FULL_DISK_NS => {
                     Ok(Err(error))
@@ -63,18 +61,14 @@ pub(super) fn take_checkpoints(
     }
 
     let cluster = reporter.retry(|| client.admin().status().wait())?;
-    manifest.format = Format::Plain;
     manifest.pins = cluster.pins;
-    if cluster.version.has(ClusterFeature::CompressedBackups) {
-        manifest.format = Format::Compressed;
-        manifest.splitting = Some(Splitting::of(&cluster.policy));
-        manifest.ttls = reporter
-            .retry(|| client.admin().ttls_blocking())?
-            .into_iter()
-            .map(|rule| (rule.range, rule.ttl))
-            .collect();
-        manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
-    }
+    manifest.splitting = Some(Splitting::of(&cluster.policy));
+    manifest.ttls = reporter
+        .retry(|| client.admin().ttls_blocking())?
+        .into_iter()
+        .map(|rule| (rule.range, rule.ttl))
+        .collect();
+    manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
 
     manifest.shards = shards;
     manifest.save_unfinished()?;

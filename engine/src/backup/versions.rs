@@ -13,7 +13,6 @@ use crate::error::{ClusterError, ReadError};
 use bytes::Bytes;
 use floe_core::error::read_failure;
 use floe_core::op::{Outcome, Reply};
-use floe_core::placement::ClusterFeature;
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
@@ -36,12 +35,10 @@ pub(super) fn raise(
     let floor = now_us.max(highest.saturating_add(VERSION_JUMP + age_us));
     let mut next = range.start.clone();
     // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
-    if reporter.retry(|| client.admin().status().wait())?.version.has(ClusterFeature::RecordedVersionFloors) {
-        match reporter.retry(|| client.record_versions(floor).wait()) {
-            // Such a role cannot raise a shard's versions either, and the first request below reports that.
-            Err(BackupError::Cluster(ClusterError::Denied(_))) => {}
-            recorded => recorded?,
-        }
+    match reporter.retry(|| client.record_versions(floor).wait()) {
+        // Such a role cannot raise a shard's versions either, and the first request below reports that.
+        Err(BackupError::Cluster(ClusterError::Denied(_))) => {}
+        recorded => recorded?,
     }
 
     loop {

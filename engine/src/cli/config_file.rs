@@ -302,12 +302,10 @@ mod tests {
     }
 
     #[test]
-    fn disabled_tls_is_printed_as_off_and_auto_also_disables_it() {
+    fn disabled_tls_is_printed_as_off() {
         let text = explain(&defaults());
         assert!(text.contains("\nca = \"off\"\n") && text.contains("\nkey = \"off\"\n"), "{text}");
-        for text in [text.replace("\"off\"", "\"auto\""), text] {
-            assert_eq!(parse_settings(&text).unwrap().tls(), None);
-        }
+        assert_eq!(parse_settings(&text).unwrap().tls(), None);
     }
 
     #[test]

@@ -176,18 +176,6 @@ impl Admin {
         self.client.change(Change::FinishUpgrade)
     }
 
-    /// Raises the cluster version only to 0.3, which enables transactions, cross-shard batches, snapshots and
-    /// backups.
-    ///
-    /// A new cluster does not need this call. Afterwards, nodes of older releases are rejected permanently. See
-    /// also [`Admin::finish_upgrade`].
-    ///
-    /// # Errors
-    /// The call is rejected while any node might still run an older release.
-    pub fn enable_transactions(&self) -> Call<(), ClusterError> {
-        self.client.change(Change::EnableTransactions(true))
-    }
-
     /// Checks that the replicas of each shard are consistent, by comparing checksums of the voters' rows at one log
     /// index. The cluster keeps serving in the meantime.
     ///
@@ -205,8 +193,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// The upgrade to release 0.4 is not finished, or the meta shard does not respond. A node that is down is
-    /// reported as a finding, not as an error.
+    /// The meta shard does not respond. A node that is down is reported as a finding, not as an error.
     pub fn check_blocking(
         &self,
         options: &CheckOptions,

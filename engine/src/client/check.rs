@@ -21,7 +21,7 @@ mod nodes;
 use self::nodes::CheckedNodes;
 use super::Client;
 use crate::error::ClusterError;
-use floe_core::placement::{ClusterFeature, Explanation};
+use floe_core::placement::Explanation;
 use floe_core::protocol::control::check::{CheckStep, ReplicaSum, SHARDS_MAX};
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -131,13 +131,6 @@ pub(super) fn run(
     options: &CheckOptions,
     progress: &mut dyn FnMut(&CheckReport),
 ) -> Result<CheckReport, ClusterError> {
-    let version = client.admin().status().wait()?.version;
-    if !version.has(ClusterFeature::ConsistencyChecks) {
-        return Err(ClusterError::Refused(format!(
-            "the cluster's version is {version}, which does not support checks: upgrade all nodes, then run `floe \
-             upgrade finish`"
-        )));
-    }
     let mut run = ConsistencyCheck {
         client,
         options,

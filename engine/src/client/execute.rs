@@ -61,8 +61,7 @@ impl Client {
     /// needs `read` permission on the whole shard.
     ///
     /// # Errors
-    /// [`ReadError::Refused`] if the state machine rejects the query. [`ReadError::Unavailable`] if only a node of
-    /// an older release could serve it, in which case the error names that node.
+    /// [`ReadError::Refused`] if the state machine rejects the query.
     pub fn query(&self, key: impl AsRef<[u8]>, query: impl AsRef<[u8]>) -> Call<Bytes, ReadError> {
         Call::new(self.start_query(key.as_ref(), query.as_ref()), decide_query)
     }

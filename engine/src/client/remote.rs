@@ -5,7 +5,7 @@
 //! stays with one cluster, even if a node of another one later appears at the same address (`remote/identity.rs`).
 //!
 //! The routing table starts with one page of ranges. A call whose key is in an unknown range waits until another
-//! page has been fetched (`remote/lookups.rs`). Nodes up to protocol 5 send their whole shard map instead.
+//! page has been fetched (`remote/lookups.rs`).
 //!
 //! The calling thread adds its request to the lane's request table, and queues it on one connection: that of the
 //! shard's leader if it is known, and otherwise that of any responsive node. Nodes forward the requests that they
@@ -59,11 +59,9 @@ use crate::dispatch::RequestSink;
 use crate::mailbox::completions::Completion;
 use crate::tls::{Right, Role};
 use bytes::Bytes;
-use floe_core::features::Feature;
 use floe_core::op::{OP_BYTES, Op};
-use floe_core::protocol::codec::{MapInfo, PlainRequest};
+use floe_core::protocol::codec::PlainRequest;
 use floe_core::protocol::control::listing::{Listing, Page, span_of};
-use floe_core::protocol::ops::check_protocol;
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
@@ -165,13 +163,6 @@ impl Remote {
     pub(super) fn connector(&self) -> Connector {
         self.lanes[0].0.connector.clone()
     }
-
-    /// Whether a node up to protocol 5 is connected. Such a node sends the whole map, so the client knows all
-    /// shards.
-    pub(crate) fn knows_all_shards(&self) -> bool {
-        let table = self.lanes[0].0.table.lock();
-        table.version > 0 && table.links.iter().any(|link| link.is_up() && !link.has(Feature::PagedListings))
-    }
 }
 
 impl RequestSink for Remote {
@@ -194,19 +185,6 @@ impl RequestSink for Remote {
     /// Queues a request for the most suitable node. The response is delivered to the slot.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         let lane = self.lane_of(request.shard());
-        if request.needs_finished_upgrade() {
-            // If one node is too old for the request, the upgrade is not finished, and no other node would serve it
-            // either.
-            let table = lane.0.table.lock();
-            let mut connected = table
-                .links
-                .iter()
-                .filter(|link| link.is_up())
-                .filter_map(|link| Some((link.node?, link.protocol)));
-            connected
-                .try_for_each(|(node, protocol)| check_protocol(&request, node, protocol))
-                .map_err(|why| Refusal::Disabled { reason: why.to_string() })?;
-        }
         lane.admit(request.size(), request.is_long_poll(), |table| {
             table.start(Call::Op(Box::new(request), slot), deadline)
         })
@@ -260,24 +238,5 @@ impl LaneShared {
         self.changed.notify_all();
         deliver(done);
         Ok(())
-    }
-
-    /// Processes the whole shard map, as a node up to protocol 5 sends it.
-    ///
-    /// # Errors
-    /// The map is inconsistent.
-    fn on_map(&self, link_id: usize, info: MapInfo) -> Result<(), LinkError> {
-        let mut table = self.table.lock();
-        if let Some(map) = map_pages::map_of(&info, table.version)? {
-            table.last_full_map = Arc::new(map);
-            table.version = info.version;
-            self.routing_table.learn(table.last_full_map.iter());
-        }
-        // The leaders are listed in the order of the sender's map, and another node may have sent a different map
-        // in the meantime.
-        let map = if info.version == table.version { table.last_full_map.clone() } else { Arc::default() };
-        table.learn(link_id, info, &map);
-        drop(table);
-        self.on_ranges(link_id, &KeyRange::all())
     }
 }

@@ -85,8 +85,7 @@ table! {
     /// Interval between a core's heartbeats; must be below half of every node's `election_timeout_min`. A shorter
     /// interval tolerates more lost messages, but uses more CPU.
     "heartbeat_interval": [config.heartbeat_interval], Time, 1..=ANY, Live;
-    /// Followers learn the last commit of an idle shard within this time, or within 1 s if that is shorter. A shard
-    /// with a member on an older release stops its heartbeats after being idle for this long. May be "never".
+    /// Followers learn the last commit of an idle shard within this time, or within 1 s if that is shorter.
     "quiet_after": [config.quiet_after], Time, 0..=ANY, Live;
     /// Whether leaders serve reads under leases, without a network round trip. Turn it off if machines may be
     /// suspended, or if their hardware clock rates differ by more than 1 %.

@@ -9,7 +9,7 @@
 use crate::dispatch::RequestSink;
 use floe_core::op::{Op, Reply};
 use floe_core::placement::{MetaReply, MetaRequest};
-use floe_core::protocol::control::{ControlError, MetaResult};
+use floe_core::protocol::control::MetaResult;
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
@@ -42,14 +42,14 @@ fn next(
     reply: &MetaResult,
     routing_table: Option<&RoutingTable>,
 ) -> Option<MetaRequest> {
-    use MetaRequest::{Change, ChangeAt, Split, SplitAt};
+    use MetaRequest::{ChangeAt, SplitAt};
     match (sent_request, reply) {
         (ChangeAt(_, change), Ok(MetaReply::Version(version))) => Some(ChangeAt(Some(*version), change)),
         (MetaRequest::SetTtl(_, span, ttl), Ok(MetaReply::Version(version))) => {
             Some(MetaRequest::SetTtl(Some(*version), span, ttl))
         }
         (SplitAt(_, keys), Ok(MetaReply::Version(version))) => Some(SplitAt(Some(*version), keys)),
-        (SplitAt(_, keys) | Split(keys), Ok(MetaReply::Ranges(done, shards))) => {
+        (SplitAt(_, keys), Ok(MetaReply::Ranges(done, shards))) => {
             if let Some(routing_table) = routing_table {
                 routing_table.learn_encoded(shards);
             }
@@ -67,11 +67,6 @@ fn next(
             routing_table?.learn_encoded(merged);
             None
         }
-        // The meta shard's leader runs an older release, so fall back to the unversioned request.
-        (ChangeAt(_, change), Err(ControlError::Unsupported)) => Some(Change(change)),
-        // An older node denies requests that it does not know unless the client is admin for all keys, so a denial
-        // may also mean "unsupported". A newer node that denies this request will deny the fallback too.
-        (SplitAt(_, keys), Err(ControlError::Unsupported | ControlError::Denied(_))) => Some(Split(keys)),
         _ => None,
     }
 }
@@ -102,14 +97,5 @@ mod tests {
             (next(rest.unwrap(), &page(0, 1..4), Some(&routing_table)), routing_table.has_gaps()),
             (None, false)
         );
-    }
-
-    #[test]
-    fn split_falls_back_once_to_unversioned_request_for_older_nodes() {
-        for answer in [Err(ControlError::Unsupported), Err(ControlError::Denied("no admin".into()))] {
-            let older = MetaRequest::Split(keys(b"a"));
-            assert_eq!(next(MetaRequest::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
-            assert_eq!(next(older, &answer, None), None);
-        }
     }
 }

@@ -233,8 +233,8 @@ mod tests {
     }
 
     /// Returns the bytes that a send queue outputs for these frames.
-    fn sent(frames: &[OutFrame], supports_pieces: bool) -> Vec<u8> {
-        let mut queue = SendQueue::new(usize::MAX, supports_pieces, None);
+    fn sent(frames: &[OutFrame]) -> Vec<u8> {
+        let mut queue = SendQueue::new(usize::MAX, None);
         for frame in frames.iter() {
             assert!(queue.push(frame.clone(), false));
         }
@@ -253,8 +253,7 @@ mod tests {
         let frames: Vec<_> = (0..).zip(lens).map(|(number, len)| frame(number, len)).collect();
         let flat: Vec<Vec<u8>> = frames.iter().map(|frame| frame.parts.concat()).collect();
         let expected: Vec<_> = flat.iter().map(|frame| &frame[HEADER_LEN..]).collect();
-        assert!(sent(&frames, false) == flat.concat(), "frames for an older peer must not be cut");
-        for stream in [flat.concat(), sent(&frames, true)] {
+        for stream in [flat.concat(), sent(&frames)] {
             for piece in [1, 31, 33, 4096, 60_000, usize::MAX] {
                 let bodies = assemble(&stream, piece).unwrap();
                 assert!(bodies == expected, "pieces of {piece} bytes");
@@ -265,7 +264,7 @@ mod tests {
 
     #[test]
     fn corrupt_frame_header_or_body_is_an_error() {
-        let stream = sent(&[frame(1, 100), frame(2, 300_000)], true);
+        let stream = sent(&[frame(1, 100), frame(2, 300_000)]);
         for at in [0, 20, 40, 300, 350, stream.len() - 100_000] {
             let mut bad = stream.clone();
             bad[at] ^= 1;

@@ -285,10 +285,10 @@ impl CoreHost {
     }
 
     /// Tells the worker that a connection is established.
-    pub(super) fn on_connected(&mut self, peer: CoreAddr, cores: u16, version: u16) {
+    pub(super) fn on_connected(&mut self, peer: CoreAddr, cores: u16) {
         let CoreAddr { node: NodeId(node), core } = self.me;
         throttled!(INFO, "connected", node, core, peer = peer.node.0, peer_core = peer.core);
-        self.inputs.push(Input::PeerUp { peer, cores, version });
+        self.inputs.push(Input::PeerUp { peer, cores });
     }
 
     /// Tells the worker that a connection was lost, and redials. `dropped` is the number of frames that did not fit

@@ -5,7 +5,6 @@ use super::assembler::Assembler;
 use super::core_host::CoreHost;
 use super::send_queue::SendQueue;
 use crate::mailbox::PeerSocket;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::seam::{Effects, Input, OutFrame};
 use floe_os::sys;
 use floe_os::throttled;
@@ -70,19 +69,18 @@ impl<L: Link> Links<L> {
         disconnects_all: bool,
         mut make: impl FnMut(Opened) -> io::Result<L>,
     ) {
-        for PeerSocket { socket, cipher, peer, cores, version } in accepted {
+        for PeerSocket { socket, cipher, peer, cores } in accepted {
             // An existing connection to this peer has either died unnoticed or belongs to the peer's previous
             // process.
             self.disconnect(host, peer, "replaced by a new connection");
             self.connections_opened += 1;
             let id = ConnectionId { peer, number: self.connections_opened };
-            let has_pieces = ProtocolVersion(version).has(Feature::FramePieces);
-            let queue = SendQueue::new(self.send_queue_bytes_max, has_pieces, cipher.clone());
+            let queue = SendQueue::new(self.send_queue_bytes_max, cipher.clone());
             let opened = Opened { id, socket, queue, assembler: Assembler::new(cipher) };
             match sys::configure_connection(opened.socket.as_fd()).and_then(|()| make(opened)) {
                 Ok(link) => {
                     self.open.insert(peer, LinkEntry { id, link, dropped: 0, reported_bytes: 0 });
-                    host.on_connected(peer, cores, version);
+                    host.on_connected(peer, cores);
                 }
                 Err(error) => host.on_unusable(peer, &error),
             }

@@ -47,16 +47,14 @@ pub(super) struct SendQueue {
     other_bytes: usize,
     /// The size limit, which applies to each of the two queues separately.
     bytes_max: usize,
-    /// Whether the peer understands pieces. If not, an urgent frame has to wait for the end of a long one.
-    supports_pieces: bool,
     cipher: Option<Cipher>,
     /// TLS records that the socket has not accepted yet. For the two queues, their contents count as sent.
     sealed: Bytes,
 }
 
 impl SendQueue {
-    pub(super) fn new(bytes_max: usize, supports_pieces: bool, cipher: Option<Cipher>) -> Self {
-        Self { bytes_max, supports_pieces, cipher, ..Self::default() }
+    pub(super) fn new(bytes_max: usize, cipher: Option<Cipher>) -> Self {
+        Self { bytes_max, cipher, ..Self::default() }
     }
 
     /// Queues a frame. Returns false if it would exceed its queue's limit, although an empty queue accepts any
@@ -66,7 +64,7 @@ impl SendQueue {
         if waiting > 0 && waiting + frame.len() > self.bytes_max {
             return false;
         }
-        if is_urgent || !self.supports_pieces || frame.len() <= PIECE_BYTES {
+        if is_urgent || frame.len() <= PIECE_BYTES {
             self.push_parts(frame.parts, is_urgent);
         } else {
             for piece in codec::cut(frame) {
@@ -204,7 +202,7 @@ mod tests {
             [(0, "NOW,TOO,one,two,"), (1, "ne,NOW,TOO,two,"), (4, "NOW,TOO,two,"), (7, ",NOW,TOO,")]
         {
             for parts_max in [1, 2, 100] {
-                let mut queue = SendQueue::new(1000, true, None);
+                let mut queue = SendQueue::new(1000, None);
                 assert!(queue.push(frame("one,"), false) && queue.push(frame("two,"), false));
                 send(&mut queue, sent_before, parts_max);
                 assert!(queue.push(frame("NOW,"), true));
@@ -223,7 +221,7 @@ mod tests {
 
     #[test]
     fn full_normal_queue_does_not_block_urgent_frames() {
-        let mut queue = SendQueue::new(10, true, None);
+        let mut queue = SendQueue::new(10, None);
         assert!(queue.push(frame("longer than that"), false), "an empty queue accepts any frame");
         let _ = queue.lend(100);
         assert!(!queue.push(frame("no"), false), "bytes being sent count against the limit");

@@ -220,6 +220,7 @@ fn join(
             addresses.extend(others.into_iter().map(|address| (seed, address)));
         }
         for (seed, address) in addresses {
+            crate::upgrade::check_node(&address, 0, 0, connector.keyring.clone())?;
             match connector.ask_meta(&address, &meta_request, REQUEST_TIMEOUT) {
                 Ok(MetaReply::Changed(registry)) => {
                     // A saved store id that has booted before belongs to a node whose data this directory lacks.

@@ -105,7 +105,7 @@ impl NodeParts {
             mailboxes: node.mailboxes.clone(),
             cells: node.cells.clone(),
         })));
-        let service = Service::new(cores.clone(), node.cluster_state.clone(), start, self.metrics[0].clone());
+        let service = Service::new(cores.clone(), &node.cluster_state, start, self.metrics[0].clone());
         service.coordinator().limit_memory(self.coordinator_bytes);
         let service = node.transactions.get_or_init(|| Arc::new(service)).clone();
 

@@ -15,11 +15,9 @@ use super::entry::addresses_of;
 use super::gossip::Gossip;
 use crate::client::remote::Connector;
 use crate::config::Config;
-use crate::dispatch::RequestSink;
 use crate::transport::gateway::Gateway;
 use floe_core::placement::{ClusterState, MetaReply, MetaRequest};
 use floe_directory::cluster_notes::ClusterNotes;
-use floe_os::clock;
 use floe_os::vfs::DataPath;
 use std::io;
 use std::net::SocketAddr;
@@ -29,9 +27,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between shard maps sent to remote clients of protocol 5 or older while shards are
-/// splitting.
-const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
 /// A handle to the two threads. Dropping it stops them.
@@ -93,20 +88,12 @@ fn keeps_running(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 
 fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let mut announced_members = None;
-    let mut learned = 0;
-    let mut announced_at = 0;
     let mut notes = ClusterNotes::default();
     loop {
         let members = cluster_state.members();
-        let has_split =
-            gateway.routing_table().learned() > learned && clock::now() >= announced_at + ANNOUNCE_EVERY_NS;
         if announced_members.as_ref() != Some(&members) {
             gateway.announce(&members);
             announced_members = Some(members);
-        } else if has_split {
-            learned = gateway.routing_table().learned();
-            announced_at = clock::now();
-            gateway.announce_map();
         }
 
         // Save after the wait even when stopping, so that the latest state reaches the disk.

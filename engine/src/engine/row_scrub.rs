@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::client::check::{CheckOptions, FindingKind};
 use crate::tuning::Tuner;
 use floe_core::metrics::CoreMetrics;
-use floe_core::placement::{ClusterFeature, ClusterState, ClusterStatus};
+use floe_core::placement::{ClusterState, ClusterStatus};
 use floe_os::clock;
 use floe_os::throttled;
 use floe_shard::{NodeId, ShardId};
@@ -72,12 +72,12 @@ impl RowScrub {
 
     /// The shards that this node is responsible for checking.
     fn led_shards(&self, cluster: &ClusterStatus) -> Vec<ShardId> {
-        if !cluster.version.has(ClusterFeature::ConsistencyChecks) || cluster.nodes.len() < 2 {
+        if cluster.nodes.len() < 2 {
             return Vec::new();
         }
         let mut shards = Vec::new();
         // A custom state machine's views may not support scans, so in that case only the meta shard is checked.
-        let is_built_in = self.cluster_state.check_machine().is_ok();
+        let is_built_in = self.cluster_state.has_built_in_store();
         if is_built_in {
             for core in &self.cores {
                 let leaders = core.leaders.lock().clone();

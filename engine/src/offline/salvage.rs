@@ -62,6 +62,9 @@ pub enum SalvageError {
     /// The WAL cannot be rewritten.
     #[error("can't rewrite the WAL: {0}")]
     Patch(io::Error),
+    /// The boot record cannot be rewritten.
+    #[error("can't rewrite node.floe: {0}")]
+    BootRecord(io::Error),
     /// The directory has no replica of a shard whose rows should be dropped.
     #[error("{} has no replica of shard {shard}", dir.display())]
     NoReplica { dir: PathBuf, shard: u64 },
@@ -98,6 +101,7 @@ pub fn salvage_directory(
     if !drop.is_empty() {
         let owner = dir.join("node.floe").stat().map(|stat| stat.owner);
         owner.and_then(|(user, group)| before_changes(user, group)).map_err(SalvageError::Owner)?;
+        crate::upgrade::maybe_end_rollback(dir, &survey.record).map_err(SalvageError::BootRecord)?;
     }
     let mut replicas = newest_replicas(&survey);
     let blocking = blocking_shards(&patches, &replicas)?;

@@ -5,7 +5,6 @@
 
 use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
-use floe_core::features::ProtocolVersion;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
     ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames,
@@ -164,11 +163,6 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Creates an empty list for a receiver with this protocol version.
-    pub(crate) fn new(version: ProtocolVersion) -> Self {
-        Self { plain: PlainFrames::new(version), ..Self::default() }
-    }
-
     pub(crate) fn push(&mut self, message: Message) {
         match message {
             Message::Batch(message) => self.messages.push(message),
@@ -266,16 +260,16 @@ mod tests {
 
     #[test]
     fn frame_reader_reassembles_frames_for_any_read_size() {
-        let question = |known| codec::encode_info(&Info::AskMap { known }).unwrap();
+        let question = |node| codec::encode_info(&Info::ForgetStore { node }).unwrap();
         let bytes = [question(1), question(2), question(3)].concat();
         for piece in 1..=bytes.len() {
             let mut reader = FrameReader::default();
             let mut left = &bytes[..];
             let mut frames = Vec::new();
             while reader.read(&mut left, &mut vec![0; piece], &mut frames).is_ok() {}
-            let known =
-                |frame: &Frame| if let Frame::Info(Info::AskMap { known }) = frame { *known } else { 0 };
-            assert_eq!(frames.iter().map(known).collect::<Vec<_>>(), [1, 2, 3], "in pieces of {piece}");
+            let node =
+                |frame: &Frame| if let Frame::Info(Info::ForgetStore { node }) = frame { *node } else { 0 };
+            assert_eq!(frames.iter().map(node).collect::<Vec<_>>(), [1, 2, 3], "in pieces of {piece}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct TlsStatus {
     pub refused: Option<String>,
     /// Why the changed TLS files cannot be used. The node continues with the previous ones.
     pub unusable: Option<String>,
-    /// A summary of the CA file in use. It is empty for a node of an older release.
+    /// A summary of the CA file in use.
     #[rkyv(with = rkyv::with::Skip)]
     pub trust: TrustStatus,
 }

@@ -206,8 +206,6 @@ enum HandshakeError {
     /// The dialer has rejected this node's hello in its final verdict.
     #[error("{node} core {core} has rejected this node ({code:?}): {text}")]
     RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
-    #[error("{0} knows of a start that this node doesn't")]
-    UnknownStart(NodeId),
     /// The peer cannot be recorded durably, for this reason.
     #[error("{0}")]
     NotRecorded(String),
@@ -231,7 +229,7 @@ fn exchange_hellos(
 
     slot.keep();
     // Authenticate the sender first, because evaluating a hello can have lasting effects.
-    let permit = shared.permit(&hello, holder).map_err(|error| (hello.code_for_tls(), error.to_string()));
+    let permit = shared.permit(&hello, holder).map_err(|error| (RefusalCode::Tls, error.to_string()));
     let (own, permit) = match permit.and_then(|permit| Ok((shared.check_hello(&hello)?, permit))) {
         Ok(taken) => taken,
         Err((code, text)) => {
@@ -255,10 +253,6 @@ fn exchange_hellos(
         return Ok(());
     }
 
-    // `check_directories` withheld the boot epoch only to get the final verdict, so there is no connection.
-    if own.boot_epoch != shared.own.boot_epoch {
-        return Err(HandshakeError::UnknownStart(hello.node));
-    }
     let connection = super::peer_socket(&hello, channel).map_err(ChannelError::Io)?;
     // The peer must be recorded durably before the core can exchange any message with it.
     shared.stores.record(&hello).map_err(|(_, text)| HandshakeError::NotRecorded(text))?;
@@ -315,12 +309,7 @@ impl AcceptorState {
             return reject(RefusalCode::WrongCluster, text);
         }
         if own.common_version(hello).is_none() {
-            let min = own.protocol_min;
-            let max = own.protocol_max;
-            return reject(
-                RefusalCode::Version,
-                format!("{} speaks protocol versions {min} to {max}", own.node),
-            );
+            return reject(RefusalCode::Version, own.explain_mismatch(hello));
         }
 
         self.stores.check_not_lost()?;
@@ -361,20 +350,11 @@ impl AcceptorState {
         if mailbox.is_closed() {
             return reject(RefusalCode::NotReady, format!("{} is stopping", own.node));
         }
-        self.check_directories(self.stores.introduce(own, hello.node), hello)
-    }
-
-    /// The last part of [`Self::check_hello`], which compares what the two nodes know about each other's data
-    /// directories.
-    ///
-    /// A hello from an older build does not name its target. If it reports a boot that this node does not know of,
-    /// that boot may belong to a node that had this address before, so it does not prove that this node's directory
-    /// is stale. This node then claims no boot epoch and lets the dialer decide in its final verdict. That says "an
-    /// older copy" if this node was the target, and "another node" if not. No connection results in either case.
-    fn check_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
-        if hello.target != own.node && self.stores.would_mark_stale(&own, hello) {
-            return Ok(Hello { boot_epoch: 0, ..own });
+        // What the hello says about this node's directory counts only if it was meant for this node.
+        if hello.target != own.node {
+            return reject(RefusalCode::WrongTarget, format!("the hello does not name {}", own.node));
         }
+        let own = self.stores.introduce(own, hello.node);
         self.stores.judge(&own, hello)?;
         Ok(own)
     }

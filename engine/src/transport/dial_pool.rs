@@ -7,7 +7,6 @@
 use super::dialer::{DialError, DialSetup, FailureLog};
 use super::{RefusalCode, STACK_BYTES};
 use crate::mailbox::{Control, PeerSocket};
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_os::clock;
 use floe_shard::{NodeId, may_share_shards};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -178,11 +177,8 @@ impl Peer {
         self.has_answered = !matches!(result, Err(DialError::Io(..)));
         let Some(target) = self.targets.get_mut(&id) else { return };
         match result {
-            Ok(connection @ PeerSocket { cores, version, .. }) => {
-                let is_meshed =
-                    !ProtocolVersion(version).has(Feature::SparseConnections) && cores != setup.own.cores;
-                let is_needed =
-                    |other| is_meshed || may_share_shards((setup.core, setup.own.cores), (other, cores));
+            Ok(connection @ PeerSocket { cores, .. }) => {
+                let is_needed = |other| may_share_shards((setup.core, setup.own.cores), (other, cores));
                 if is_needed(core) {
                     target.connected_at = Some(Instant::now());
                     setup.mailbox.control(Control::Accepted(connection));

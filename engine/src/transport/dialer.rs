@@ -6,9 +6,10 @@ use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, Refusal
 use crate::mailbox::{Control, Mailbox, PeerSocket};
 use crate::tls::{Certificate, Holder, Keyring};
 use floe_core::boot_record::cluster_text;
+use floe_core::placement::ClusterVersion;
 use floe_core::protocol::incarnations::HelloRejection;
 use floe_shard::NodeId;
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -139,9 +140,7 @@ impl DialSetup {
             ));
         }
         if own.common_version(hello).is_none() {
-            let min = hello.protocol_min;
-            let max = hello.protocol_max;
-            return wrong(format!("{} speaks protocol versions {min} to {max}", hello.node));
+            return Err((RefusalCode::Version, own.explain_mismatch(hello)));
         }
         self.stores.judge(own, hello)
     }
@@ -177,6 +176,16 @@ fn exchange_hellos(
             Err(DialError::Wrong("the other end asks for more than a hello has".into()))
         }
         HelloReply::Refused { code: RefusalCode::Tls, text } => Err(DialError::Tls(text)),
+        // Releases before 0.7 only list their protocol versions.
+        HelloReply::Refused { code: code @ RefusalCode::Version, text }
+            if text.contains("speaks protocol") =>
+        {
+            let oldest = ClusterVersion::PREVIOUS;
+            Err(DialError::Refused(
+                code,
+                format!("{text}, so it runs a release before {oldest}: upgrade the cluster"),
+            ))
+        }
         HelloReply::Refused { code, text } => Err(DialError::Refused(code, text)),
         HelloReply::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {
             Some(holder) => Err(DialError::Tls(format!(
@@ -204,21 +213,13 @@ fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Opt
     let cipher = keyring.dialing().map_err(ChannelError::Tls);
     let mut channel = open(address)?;
     let handshake = cipher.and_then(|cipher| channel.handshake(keyring, cipher));
-    // An older build responds to a handshake by closing the connection.
-    let is_closed =
-        |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
     match handshake {
         Ok(Certificate { holder: holder @ Holder::Node(_), .. }) => Ok((channel, Some(holder))),
         Ok(Certificate { holder, .. }) => {
             Err(DialError::Tls(format!("{holder} responds there, which is not a node")))
         }
         Err(ChannelError::NoTls) if !keyring.is_required() => Ok((open(address)?, None)),
-        Err(ChannelError::Io(error)) if !keyring.is_required() && is_closed(&error) => {
-            Ok((open(address)?, None))
-        }
-        Err(error) => {
-            Err(DialError::during("performing the TLS handshake, which older releases don't support")(error))
-        }
+        Err(error) => Err(DialError::during("performing the TLS handshake")(error)),
     }
 }
 
@@ -235,7 +236,7 @@ mod tests {
     #[test]
     fn unreachable_peer_is_logged_once_and_only_after_a_delay() {
         let begun = Instant::now();
-        let refused = || DialError::Io("connecting", ErrorKind::ConnectionRefused.into());
+        let refused = || DialError::Io("connecting", io::ErrorKind::ConnectionRefused.into());
         let mut failure_log = FailureLog::default();
         assert_eq!(failure_log.add(&refused(), begun), None);
         assert_eq!(

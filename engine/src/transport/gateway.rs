@@ -29,16 +29,15 @@ use self::error::ForgetError;
 pub(crate) use self::permit::{Permit, PermitError};
 use crate::mailbox::Control;
 use crate::node_handle::NodeHandle;
+use crate::session::Session;
 use crate::session::client_poller::PollerHandle;
 use crate::session::memory::ClientMemory;
-use crate::session::{Session, SessionError};
 use crate::tls::Keyring;
 use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
 use crate::tuning::Tuner;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::metrics::CoreMetrics;
 use floe_core::placement::ClusterVersion;
-use floe_core::protocol::codec::{Info, ReplicaStatus, encode_info};
+use floe_core::protocol::codec::ReplicaStatus;
 use floe_os::pool::Pool;
 use floe_os::vfs::DataPath;
 use floe_os::{clock, sys};
@@ -62,7 +61,7 @@ const HELPERS_PER_CORE: usize = 4;
 const STATUS_THREADS: usize = 4;
 /// How long shutdown waits for the last responses to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long shutdown waits for clients to disconnect voluntarily. Clients of older builds do not.
+/// How long shutdown waits for clients to disconnect voluntarily.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_POLL: Duration = Duration::from_millis(5);
 
@@ -95,9 +94,6 @@ struct Sessions {
     /// The sessions that may access rows.
     full: BTreeMap<u64, Arc<Session>>,
     spare: BTreeMap<u64, Arc<Session>>,
-    /// The sessions that were sent the whole shard map, as clients up to protocol 5 are. They receive every new
-    /// map.
-    mapped: BTreeSet<u64>,
     /// The sessions that have looked up the members. They are notified of every change.
     subscribed: BTreeSet<u64>,
     /// The client pollers created so far, by core. `None` is the front poller.
@@ -112,7 +108,6 @@ struct ClientContext {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
     is_spare: bool,
-    protocol: ProtocolVersion,
     release: ClusterVersion,
     /// The client's permissions. `None` means that it connected without TLS and is unrestricted.
     permit: Option<Permit>,
@@ -136,7 +131,6 @@ impl ClientContext {
 impl Drop for ClientContext {
     fn drop(&mut self) {
         let mut sessions = self.gateway.sessions.lock();
-        sessions.mapped.remove(&self.session.number);
         sessions.subscribed.remove(&self.session.number);
         sessions.full.remove(&self.session.number);
         sessions.spare.remove(&self.session.number);
@@ -186,11 +180,8 @@ impl Gateway {
     /// access rows.
     ///
     /// # Errors
-    /// Fails if there are too many clients, or if the client is too old for a shard map of this size.
+    /// Fails if there are too many clients.
     pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RefusalCode, String)> {
-        if !hello.has(Feature::PagedListings) && !self.map_fits_a_frame() {
-            return Err((RefusalCode::Version, SessionError::MapTooLarge.to_string()));
-        }
         let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.tuner.clients_max();
         if has_room { Ok(()) } else { Err((RefusalCode::ManyClients, self.too_many().to_string())) }
     }
@@ -232,14 +223,7 @@ impl Gateway {
         }
 
         sessions.opened += 1;
-        let session = Session::new(
-            sessions.opened,
-            socket,
-            cipher,
-            hello.protocol(),
-            Arc::clone(&poller_handle),
-            &self.memory,
-        );
+        let session = Session::new(sessions.opened, socket, cipher, Arc::clone(&poller_handle), &self.memory);
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
@@ -248,7 +232,6 @@ impl Gateway {
             gateway: Arc::clone(self),
             session: Arc::clone(&session),
             is_spare,
-            protocol: hello.protocol(),
             release: hello.release(),
             permit,
         };
@@ -304,23 +287,6 @@ impl Gateway {
         while !self.all_sessions().is_empty() && clock::now() < until {
             std::thread::sleep(CLOSE_POLL);
         }
-    }
-
-    /// Returns the frame that responds to a client's info request. May block on the cores or the disk.
-    ///
-    /// # Errors
-    /// Returns the reason if the client's connection must be closed.
-    fn reply_to(&self, info_request: Info) -> Result<Option<Vec<u8>>, SessionError> {
-        Ok(match info_request {
-            Info::AskMap { known } => Some(self.map_frame(known).ok_or(SessionError::MapTooLarge)?),
-            Info::AskStatus => listing::status_frame(self.status()),
-            Info::ForgetStore { node } => {
-                let refusal =
-                    self.forget_store(NodeId(node)).err().map(|error| error.to_string()).unwrap_or_default();
-                encode_info(&Info::Forgotten { refusal })
-            }
-            _ => return Err(SessionError::NodeMessage),
-        })
     }
 
     /// Allows a node that has lost its data directory to return with a new one, provided that nothing here depends

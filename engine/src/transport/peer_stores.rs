@@ -182,13 +182,6 @@ impl PeerStores {
         incarnations.with_start_numbers(hello, peer)
     }
 
-    /// Whether [`PeerStores::judge`] would newly conclude that this node runs on a stale copy.
-    pub(super) fn would_mark_stale(&self, own: &Hello, peer: &Hello) -> bool {
-        let incarnations = self.incarnations.lock();
-        !incarnations.is_older_copy()
-            && matches!(incarnations.check_peer(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
-    }
-
     /// Checks whether this node may connect with the node that sent the hello `peer`. `own` is this node's hello.
     ///
     /// The caller must ensure that the peer's hello is addressed to this node or is a reply to it, because the
@@ -197,10 +190,11 @@ impl PeerStores {
     /// # Errors
     /// Returns the reason if the connection is not allowed.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), HelloRejection> {
-        if let Some(cluster_state) = &self.cluster_state {
-            cluster_state
-                .check_accepts_release(peer.release())
-                .map_err(|why| (RefusalCode::Version, why.to_string()))?;
+        if let Some(cluster_state) = &self.cluster_state
+            && let Err(why) = cluster_state.check_accepts_release(peer.release())
+        {
+            cluster_state.on_registry_mismatch(peer.node);
+            return Err((RefusalCode::Version, why.to_string()));
         }
         let verdict = self.incarnations.lock().check_peer(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
@@ -213,7 +207,7 @@ impl PeerStores {
         };
         let verdict = judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref());
         if let (Err((RefusalCode::OtherStore, _)), Some(cluster_state)) = (&verdict, &self.cluster_state) {
-            cluster_state.on_directory_mismatch(peer.node);
+            cluster_state.on_registry_mismatch(peer.node);
         }
         verdict
     }

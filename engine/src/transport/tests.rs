@@ -51,9 +51,16 @@ fn send_raw(to: SocketAddr, bytes: &[u8]) -> TcpStream {
     socket
 }
 
+/// Sends a hello. That of a core names node 9 in its postscript.
 fn ask(to: SocketAddr, hello: &Hello) -> HelloReply {
-    let socket = send_raw(to, &hello.encode());
-    HelloReply::parse(&Channel::new(Arc::new(socket)).unwrap().read(HANG_TIMEOUT).unwrap()).unwrap()
+    let hello = Hello { has_postscript: hello.kind == HelloKind::Core, target: NodeId(9), ..*hello };
+    let mut channel = Channel::new(Arc::new(send_raw(to, &hello.encode()))).unwrap();
+    loop {
+        match HelloReply::parse(&channel.read(HANG_TIMEOUT).unwrap()).unwrap() {
+            HelloReply::SendPostscript => channel.write(&hello.postscript()).unwrap(),
+            reply => return reply,
+        }
+    }
 }
 
 fn await_accepted(mailbox: &Mailbox) -> PeerSocket {
@@ -287,16 +294,8 @@ fn only_a_hello_addressed_to_this_node_marks_it_as_a_stale_copy() {
         connect(&acceptor.address().to_string(), &hello, None)
     };
     assert!(matches!(send_raw(8), Err(DialError::Refused(RefusalCode::WrongTarget, _))));
-    // An older build names no target in its hello. Only the last message of its handshake shows whether it meant this
-    // node.
-    for (verdict, is_copy) in [(RefusalCode::WrongTarget, false), (RefusalCode::OlderCopy, true)] {
-        let (channel, answered) = send_raw(0).unwrap();
-        assert_eq!(answered.boot_epoch, 0, "the boot epoch is withheld");
-        channel.write(&HelloReply::Refused { code: verdict, text: String::new() }.encode()).unwrap();
-        let (mut socket, _) = channel.into_parts().unwrap();
-        assert_eq!(std::io::Read::read(&mut socket, &mut [0]).unwrap(), 0);
-        assert_eq!(stores.is_older_copy(), is_copy);
-    }
+    assert!(matches!(send_raw(0), Err(DialError::Refused(RefusalCode::WrongTarget, _))));
+    assert!(!stores.is_older_copy());
 }
 
 #[test]

@@ -10,9 +10,9 @@
 //!   the key prefixes for a filter.
 //! - `builder` encodes a whole SSTable.
 //!
-//! This is format 3 of the lsm-tree crate, which releases up to 0.3.0 use to read it. Cluster version 0.4 adds one
-//! kind of compression and one filter layout. Cluster version 0.5 adds separators and long rows to the index, and key
-//! prefixes to the filter. All numbers are little-endian, and `var` denotes a LEB128 varint.
+//! The format extends format 3 of the lsm-tree crate with one kind of compression, one filter layout, separators and
+//! long rows in the index, and key prefixes in the filter. All numbers are little-endian, and `var` denotes a LEB128
+//! varint.
 
 pub(super) mod block;
 pub(super) mod builder;

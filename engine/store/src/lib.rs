@@ -68,7 +68,7 @@ mod tests;
 
 pub use lsm_store::LsmStore;
 pub use salvage::salvage;
-pub use settings::{Compaction, Compression, Formats, LsmSettings};
+pub use settings::{Compaction, Compression, LsmSettings};
 pub use stores::{BackgroundGuard, StoreMetrics, Stores};
 pub use transfer::manifest;
 pub use tree::{Corruption, tables_of_tree};

@@ -20,15 +20,14 @@
 use super::memtable::WriteBuffer;
 use super::tree::CompactionDebt;
 use crate::format::builder::TableFormat;
-use crate::format::filter::FilterLayout;
-use crate::{Compaction, Compression, Formats};
+use crate::{Compaction, Compression};
 use floe_os::environment;
 use floe_os::space::{DiskUsage, SpaceNeeds};
 use floe_os::vfs::{DataPath, File};
 use floe_shard::Pressure;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The approximate space that a compaction needs at most: one slice of output, and the inputs that it has partly read.
@@ -63,10 +62,6 @@ pub(super) struct RateLimiter {
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
     key_version_bytes: AtomicUsize,
-    /// The [`Formats`] that new files may use.
-    formats: AtomicU8,
-    /// Raises `formats` as soon as the cluster version allows it.
-    pub(super) allowed_formats: OnceLock<Box<dyn Fn() -> Formats + Send + Sync>>,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
     /// The current [`ShutdownPhase`].
@@ -89,8 +84,6 @@ impl RateLimiter {
             written: Default::default(),
             wants_compression: true.into(),
             key_version_bytes: 0.into(),
-            formats: (Formats::Legacy as u8).into(),
-            allowed_formats: OnceLock::new(),
             is_idle: false.into(),
             phase: (ShutdownPhase::Running as u8).into(),
         }
@@ -108,37 +101,12 @@ impl RateLimiter {
         self.key_version_bytes.store(compaction.key_version_bytes, Ordering::Relaxed);
     }
 
-    /// Returns the format for a new SSTable, which depends on the settings and on the cluster version.
+    /// Returns the format for a new SSTable.
     pub(super) fn table_format(&self) -> TableFormat {
-        let may_compress = self.may_write(Formats::CompressionAndCuts);
-        let has_compact_index = may_compress && self.may_write(Formats::CompactIndexes);
         TableFormat {
-            compresses: may_compress && self.wants_compression.load(Ordering::Relaxed),
-            // These filters came together with compression.
-            layout: if may_compress { FilterLayout::OneLine } else { FilterLayout::Spread },
-            has_compact_index,
-            key_version_bytes: if has_compact_index {
-                self.key_version_bytes.load(Ordering::Relaxed)
-            } else {
-                0
-            },
-            has_prefix_markers: has_compact_index && self.may_write(Formats::PrefixMarkers),
+            compresses: self.wants_compression.load(Ordering::Relaxed),
+            key_version_bytes: self.key_version_bytes.load(Ordering::Relaxed),
         }
-    }
-
-    /// Switches to newer formats. It never switches back.
-    pub(super) fn upgrade_to(&self, formats: Formats) {
-        self.formats.fetch_max(formats as u8, Ordering::Relaxed);
-    }
-
-    pub(super) fn may_write(&self, formats: Formats) -> bool {
-        let is_allowed = || self.formats.load(Ordering::Relaxed) >= formats as u8;
-        if !is_allowed()
-            && let Some(allowed) = self.allowed_formats.get()
-        {
-            self.upgrade_to(allowed());
-        }
-        is_allowed()
     }
 
     /// Returns the total bytes written by flushes and by compactions, in that order.

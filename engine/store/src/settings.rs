@@ -59,17 +59,3 @@ impl Default for Compaction {
         }
     }
 }
-
-/// The newest file formats that the store may write. Each includes the earlier ones, and no release before it will
-/// read the store's files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Formats {
-    /// The formats of release 0.3.
-    Legacy,
-    /// Adds LZ4, cache-line filters and a table list that can express cuts (release 0.4).
-    CompressionAndCuts,
-    /// Adds compact indexes and prefix filters (release 0.5).
-    CompactIndexes,
-    /// Adds markers to prefix filters (release 0.6).
-    PrefixMarkers,
-}

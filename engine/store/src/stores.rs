@@ -18,7 +18,7 @@ use super::removal;
 use super::transfer::download::{Download, StagingFolders, UNUSED_MAX};
 use super::transfer::manifest::Manifest;
 use super::tree::{CompactionDebt, CompactionStep, Scrub, Tables, Tree, TreeResources};
-use crate::{Compaction, Formats, LsmSettings};
+use crate::{Compaction, LsmSettings};
 use floe_os::environment;
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
@@ -152,17 +152,6 @@ impl Stores {
     /// Changes how SSTables are written and compacted. Running writers pick up the change at their next step.
     pub fn tune(&self, settings: &LsmSettings, compaction: Compaction) {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
-    }
-
-    /// Switches new SSTables and table lists to the formats of 0.4.0, which earlier releases cannot read.
-    #[cfg(test)]
-    pub(crate) fn finish_upgrade(&self) {
-        self.shared.limiter.upgrade_to(Formats::CompressionAndCuts);
-    }
-
-    /// Asks `allowed` for the formats before each write of a file, until it returns the newest ones.
-    pub fn upgrade_when(&self, allowed: impl Fn() -> Formats + Send + Sync + 'static) {
-        self.shared.limiter.allowed_formats.get_or_init(|| Box::new(allowed));
     }
 
     /// Returns how many runs of similar size trigger a compaction.

@@ -44,13 +44,6 @@ fn data_path(path: &Path) -> DataPath {
 }
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
-    let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();
-    stores.upgrade_when(|| Formats::PrefixMarkers);
-    (stores, background)
-}
-
-/// Opens stores that write only the formats that release 0.3.0 can read.
-fn stores_before_the_upgrade(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     Stores::open(dir, &LsmSettings::default()).unwrap()
 }
 
@@ -202,7 +195,7 @@ fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
 
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut stores_now, mut background) = stores_before_the_upgrade(dir.path());
+    let (mut stores_now, mut background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores_now);
     let mut model = MemoryStore::new();
     let mut random = RandomWorkload(Random::new(seed));
@@ -259,7 +252,7 @@ fn model_run(seed: u64) {
             // Restart the store, and replay the log entries that follow the latest snapshot.
             let hash = store.state_hash();
             drop((store, stores_now, background));
-            (stores_now, background) = [stores, stores_before_the_upgrade][random.0.index(2)](dir.path());
+            (stores_now, background) = stores(dir.path());
             store = LsmStore::new(shard(), &stores_now);
             let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
             background.remove_strays();
@@ -400,39 +393,6 @@ fn corrupt_table_list_is_repaired_from_its_copy_or_rejected() {
         std::fs::write(&paths[at % 2], &intact).unwrap();
         assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == intact, "byte {at}");
     }
-}
-
-#[test]
-fn corrupt_legacy_table_list_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let (first, background) = stores_before_the_upgrade(dir.path());
-    let mut store = LsmStore::new(shard(), &first);
-    put(&mut store, 1, "a", "1");
-    let snapshot = saved(store.flush(&head(1)).unwrap());
-    drop((store, first, background));
-    let tree = dir.path().join("store/t1");
-    let is_manifest = |name: &str| name.strip_prefix('v').is_some_and(|n| n.parse::<u64>().is_ok());
-    let names =
-        std::fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let mut names: Vec<_> = names.filter(|name| name == "current" || is_manifest(name)).collect();
-    names.sort();
-    assert!(names.len() >= 2, "{names:?}");
-    // Older table lists may still be in the directory, but only the last one is used.
-    for name in [&names[0], &names[names.len() - 1]] {
-        let path = tree.join(name);
-        let intact = std::fs::read(tree.join(name)).unwrap();
-        for at in 0..intact.len() {
-            let mut corrupted = intact.clone();
-            corrupted[at] ^= 4;
-            std::fs::write(&path, &corrupted).unwrap();
-            let (again, _background) = stores(dir.path());
-            let rejected = LsmStore::new(shard(), &again).restore(&snapshot);
-            assert!(rejected.is_err(), "byte {at} of {name}");
-        }
-        std::fs::write(&path, &intact).unwrap();
-    }
-    let (last, _background) = stores(dir.path());
-    LsmStore::new(shard(), &last).restore(&snapshot).unwrap();
 }
 
 #[test]

@@ -11,7 +11,7 @@
 //! | `lookup`, `cursor` | gets and scans |
 //! | `cache`, `files`, `page_cache` | the block cache and file reads |
 //! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
-//! | `compat` | the table list format of releases up to 0.3.0 |
+//! | `upgrade` | reading the table lists of old trees |
 //! | `policy`, `garbage`, `sample`, `choice`, `compaction` | choosing and running compactions |
 //! | `verify`, `corruption`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
 //! | `salvage` | dropping corrupt data at an operator's request |
@@ -32,7 +32,6 @@
 mod cache;
 mod choice;
 mod compaction;
-mod compat;
 mod copies;
 mod corruption;
 mod cursor;
@@ -52,6 +51,7 @@ mod sample;
 mod scrub;
 mod table;
 mod tables;
+mod upgrade;
 mod verify;
 mod writer;
 
@@ -104,7 +104,7 @@ pub(super) struct TreeResources {
     pub(super) files: Arc<TableFiles>,
     pub(super) limiter: Arc<RateLimiter>,
     /// How many more bytes startup may read to verify SSTables whose identities are not recorded
-    /// (`compat.rs`).
+    /// (`upgrade.rs`).
     verify_bytes_left: AtomicU64,
 }
 
@@ -214,9 +214,8 @@ impl Tree {
         let mut list = self.list.lock();
         let tables = self.tables();
         let deleted = Vec::from_iter(deleted.iter().map(stored_keys_of_range));
-        let supports_cuts = list.supports_cuts(self);
-        let within_range = list.trim_to_range(&tables.runs, &head.flushed.keys);
-        let trimmed_runs = replace_extents(&within_range, |extent| self.cut(extent, &deleted, supports_cuts));
+        let within_range = list::trim_to_range(&tables.runs, &head.flushed.keys);
+        let trimmed_runs = replace_extents(&within_range, |extent| self.cut(extent, &deleted));
         drop(within_range);
         let trimmed = Tables::new(&self.folder, trimmed_runs, None);
         let is_unchanged =
@@ -252,13 +251,12 @@ impl Tree {
 
     /// Returns what remains of an extent after the deleted ranges are cut out of it.
     ///
-    /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in three
-    /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list; the extent is being
-    /// compacted, and the compaction would have to restart after each cut; or the list's format cannot express cuts
-    /// (`supports_cuts` is false).
+    /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in two
+    /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list, or the extent is being
+    /// compacted, and the compaction would have to restart after each cut.
     ///
     /// Writing tombstones reads the deleted rows. A corrupt tree may not be able to, so it cuts small ranges too.
-    fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], supports_cuts: bool) -> Run {
+    fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys]) -> Run {
         let bytes_min = if self.folder.corruption.get().is_some() { 0 } else { self.limiter.cut_bytes_min() };
         let is_large = |keys: &Keys| extent.table.size_of(keys).map_or(true, |size| size.bytes >= bytes_min);
         let is_at_an_end = |keys: &Keys| keys.start == extent.keys.start || keys.end == extent.keys.end;
@@ -266,9 +264,7 @@ impl Tree {
             if *keys == extent.keys {
                 return true;
             }
-            supports_cuts
-                && (is_at_an_end(keys) || is_large(keys))
-                && !self.compactions.lock().is_busy(extent)
+            (is_at_an_end(keys) || is_large(keys)) && !self.compactions.lock().is_busy(extent)
         };
 
         let within = overlapping_by(deleted, |keys| keys, &extent.keys)

@@ -103,7 +103,7 @@
 //!
 //! A base normally refers to a snapshot file, which takes two syncs to create. With thousands of shards that is a
 //! large part of all disk work, so a `SnapshotReset` contains a small snapshot instead. The snapshot is valid until
-//! the shard's next reset, or until another record names a newer one. Releases before 0.5 reject this record.
+//! the shard's next reset, or until another record names a newer one.
 
 #![forbid(unsafe_code)]
 

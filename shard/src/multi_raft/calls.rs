@@ -552,12 +552,6 @@ impl MultiRaft {
         self.sessions.set_limits(limits);
     }
 
-    /// Declares whether all nodes that have or may get a replica understand [`crate::Expiry`] entries. Until they
-    /// do, this core does not propose the first such entry for any shard.
-    pub fn allow_expiry(&mut self, is_known: bool) {
-        self.sessions.allow_expiry(is_known);
-    }
-
     /// The approximate memory use of all session tables on this core.
     pub fn session_bytes(&self) -> usize {
         self.sessions.bytes()

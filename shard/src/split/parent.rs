@@ -47,7 +47,7 @@ impl Splits {
         );
         if_planted!(Planted::SplitKeepsEpoch => parent.epoch.range -= 1);
         // The parent gets a new end, so it must reject late `Absorb` entries from earlier neighbours. A shard that
-        // has never merged cannot get one, and keeps 0 so that older releases can still read its state.
+        // has never merged cannot get one, and keeps 0.
         let whole = replica.system.ownership;
         let absorb_fence_epoch = if whole.absorb_fence_epoch > 0 { child.epoch.range } else { 0 };
         let Mark { term, index } = entry.mark;

@@ -9,7 +9,6 @@ use crate::S1;
 use crate::allocator::HELD;
 use crate::cluster::{Cluster, MS, value_of};
 use bytes::Bytes;
-use floe_raft::EntryKind;
 use floe_shard::*;
 
 const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
@@ -63,13 +62,6 @@ fn limit(cluster: &mut Cluster, change: impl FnOnce(&mut SessionLimits)) {
     }
 }
 
-fn upgraded(mut cluster: Cluster) -> Cluster {
-    for node in cluster.nodes.iter_mut() {
-        node.multi.allow_expiry(true);
-    }
-    cluster
-}
-
 fn session_bytes(cluster: &Cluster) -> Vec<usize> {
     cluster.nodes.iter().map(|node| node.multi.session_bytes()).collect()
 }
@@ -80,10 +72,10 @@ fn snapshot_versions(cluster: &Cluster) -> Vec<u8> {
     cluster.nodes.iter().filter_map(newest).collect()
 }
 
-/// A state machine with files that was written for an earlier release, and expects at most 65 KiB of results.
-struct OlderStore(MemoryStore);
+/// A state machine with files that does not accept long results, and so expects at most 65 KiB of results.
+struct ShortResults(MemoryStore);
 
-impl StateMachine for OlderStore {
+impl StateMachine for ShortResults {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.0.check(payload, range)
     }
@@ -118,16 +110,15 @@ impl StateMachine for OlderStore {
 }
 
 #[test]
-fn machine_from_earlier_release_gets_at_most_65_kib_of_results() {
+fn machine_without_long_results_gets_at_most_65_kib_of_results() {
     let mut cluster = Cluster::alone(1);
     let mut multi = MultiRaft::new(cluster.nodes[0].addr, cluster.config.clone(), 1, 7);
     multi.bootstrap(
         cluster.now,
         cluster.map.get(S1).unwrap().clone(),
-        Box::new(OlderStore(MemoryStore::new())),
+        Box::new(ShortResults(MemoryStore::new())),
     );
     cluster.nodes[0].multi = multi;
-    let mut cluster = upgraded(cluster);
     request_all(&mut cluster, &short_lived(3000));
     for _ in 0..2 {
         cluster.nodes[0].multi.free_bases(&[S1]);
@@ -138,7 +129,7 @@ fn machine_from_earlier_release_gets_at_most_65_kib_of_results() {
 
 #[test]
 fn four_thousand_unacknowledged_results_survive_two_leader_changes() {
-    let mut cluster = upgraded(Cluster::of_five());
+    let mut cluster = Cluster::of_five();
     let requests = open_additions();
     let first = request_all(&mut cluster, &requests);
     assert!(first.iter().all(is_done));
@@ -153,7 +144,7 @@ fn four_thousand_unacknowledged_results_survive_two_leader_changes() {
 
 #[test]
 fn idle_shard_frees_memory_of_expired_sessions() {
-    let mut cluster = upgraded(crate::one_shard());
+    let mut cluster = crate::one_shard();
     let requests = short_lived(1400);
     limit(&mut cluster, |_| {});
     assert!(request_all(&mut cluster, &requests).iter().all(is_done));
@@ -181,7 +172,7 @@ fn idle_shard_frees_memory_of_expired_sessions() {
 
 #[test]
 fn full_session_table_rejects_identically_on_all_replicas_until_expiry() {
-    let mut cluster = upgraded(crate::one_shard());
+    let mut cluster = crate::one_shard();
     let requests = short_lived(1000);
     limit(&mut cluster, |limits| limits.shard_bytes_max = 64 << 10);
     let answers = request_all(&mut cluster, &requests);
@@ -208,7 +199,7 @@ fn full_session_table_rejects_identically_on_all_replicas_until_expiry() {
 
 #[test]
 fn session_tables_of_one_core_share_a_budget() {
-    let mut cluster = upgraded(Cluster::alone(2));
+    let mut cluster = Cluster::alone(2);
     limit(&mut cluster, |limits| limits.core_bytes_max = 64 << 10);
     assert!(request_all(&mut cluster, &short_lived(300)).iter().all(is_done));
     let elsewhere = [addition(ShardId(2), 1, 5000, 5000)];
@@ -222,50 +213,9 @@ fn session_tables_of_one_core_share_a_budget() {
     assert!(is_done(&request_all(&mut cluster, &elsewhere)[0]));
 }
 
-/// A shard must use the older entry and snapshot formats until session expiry is allowed. After that it switches to the
-/// new ones, and keeps them after a restart.
-#[test]
-fn shard_uses_older_formats_until_expiry_is_allowed_and_never_reverts() {
-    let mut cluster = crate::small_logs();
-    let requests = open_additions();
-    limit(&mut cluster, |_| {});
-    request_all(&mut cluster, &requests[..100]);
-    cluster.run(3 * EXPIRE_AFTER_MS);
-    let entries = &cluster.nodes[0].disk[&S1].entries;
-    assert!(
-        entries.len() > 100
-            && entries.iter().all(|entry| entry.kind != EntryKind::Admin && entry.version <= 2)
-    );
-    request_all(&mut cluster, &requests);
-    assert!(
-        request_all(&mut cluster, &requests).iter().any(is_forgotten),
-        "the older format should forget results"
-    );
-    cluster.run(100);
-    assert_eq!(snapshot_versions(&cluster), [3; 3]);
-
-    cluster = upgraded(cluster);
-    cluster.run(3 * EXPIRE_AFTER_MS);
-    assert_eq!(session_bytes(&cluster), [0; 3], "older sessions expire without a write");
-
-    // After the restart below, no node has heard from all the others, so none has been told that expiry is allowed.
-    let leader = cluster.await_leader(S1);
-    crate::fill(&mut cluster, leader, 200);
-    assert_eq!(snapshot_versions(&cluster), [4; 3]);
-    for node in 0..3 {
-        cluster.restart(node, false);
-    }
-    limit(&mut cluster, |_| {});
-    let requests = Vec::from_iter((5001..9000).map(|number| addition(S1, 9, number, 5001)));
-    let answers = request_all(&mut cluster, &requests);
-    assert!(answers.iter().all(is_done) && request_all(&mut cluster, &requests) == answers);
-    cluster.run(2 * EXPIRE_AFTER_MS + 100);
-    assert_eq!(session_bytes(&cluster), [0; 3]);
-}
-
 #[test]
 fn large_session_table_is_sent_in_snapshot_and_causes_no_further_snapshots() {
-    let mut cluster = upgraded(crate::small_logs());
+    let mut cluster = crate::small_logs();
     let leader = cluster.await_leader(S1);
     let away = crate::others(leader)[0];
     cluster.isolated.insert(away);

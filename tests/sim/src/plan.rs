@@ -7,7 +7,6 @@
 //! on top of it. Scenario tests start from `RunPlan::quiet`.
 
 pub mod load;
-pub mod older_nodes;
 pub(crate) mod theme;
 
 use crate::checker::durability::REPLY;
@@ -23,7 +22,6 @@ use floe_shard::{Descriptor, NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 use std::collections::BTreeSet;
 
-use crate::plan::older_nodes::OlderNodes;
 use crate::plan::theme::Theme;
 use crate::world::machine::Machine;
 
@@ -277,8 +275,6 @@ pub struct RunPlan {
     pub changes_settings_live: bool,
     /// Whether cores use the fast path and their other [`Shortcuts`].
     pub uses_shortcuts: bool,
-    /// Which nodes behave like an older release, and give no support (store liveness).
-    pub older: OlderNodes,
     /// The role of the meta shard.
     pub meta: MetaShardMode,
     /// Whether shards split, and most writes are exactly-once.
@@ -291,8 +287,6 @@ pub struct RunPlan {
     pub empties_a_survivor: bool,
     /// The limits of the shards' session tables, which hold the results of exactly-once writes.
     pub sessions: SessionLimits,
-    /// Until this time, nodes report a release without session expiry, so session tables follow the older rules.
-    pub upgraded_at: Nanos,
     /// Whether drift is adversarial: a leader's clock becomes as slow as allowed, and all others as fast. This
     /// applies to every `ClockDrift` fault, and to half of the faults that isolate a leader.
     pub has_adversarial_drift: bool,
@@ -313,19 +307,15 @@ pub struct RunPlan {
 }
 
 impl RunPlan {
-    /// Returns the release that nodes report at this time.
-    pub(crate) fn release_at(&self, now: Nanos) -> floe_core::placement::ClusterVersion {
-        match self.older {
-            _ if now < self.upgraded_at => floe_core::placement::ClusterVersion::V0_2,
-            OlderNodes::None => floe_core::placement::ClusterVersion::NEWEST,
-            _ => floe_core::placement::ClusterVersion::V0_3,
-        }
+    /// Whether the cluster starts at the previous release's version, and one founder is upgraded late.
+    pub(crate) fn has_laggard(&self) -> bool {
+        self.is_combined && self.seed.is_multiple_of(2)
     }
 
     /// Draws the plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let mut plan = Self { older: OlderNodes::of_seed(seed), ..Self::quiet(seed, 3) };
+        let mut plan = Self::quiet(seed, 3);
         let nodes = *random.pick(&[3, 3, 3, 3, 5]);
         plan.cores = vec![random.between(1, 3) as u16; nodes];
         if random.percent(20) {
@@ -604,7 +594,6 @@ impl RunPlan {
         let result_bytes = if self.load.uses_counters { REPLY.len() } else { 256 };
         self.sessions.shard_bytes_max = result_bytes * *random.pick(&[8, 32, 1024]);
         self.sessions.core_bytes_max = result_bytes * 64;
-        self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
         if self.seed % 7 < 3 {
             // Keep the Raft log so short that a follower that was away needs a snapshot.
             self.shard.flush_log_bytes = 4 << 10;
@@ -647,8 +636,6 @@ impl RunPlan {
         self.load.uses_counters = false;
         self.machine = Machine::ModelStore;
         self.shards = self.shards.max(2);
-        self.upgraded_at = 0;
-        self.older = OlderNodes::None;
         self.load.keys = self.load.keys.min(7);
         for cores in self.cores.iter_mut() {
             *cores = 2.min(*cores);
@@ -687,14 +674,12 @@ impl RunPlan {
             varies_election_timeout: true,
             changes_settings_live: false,
             uses_shortcuts: true,
-            older: OlderNodes::None,
             meta: MetaShardMode::Absent,
             splits: false,
             merges: false,
             is_combined: false,
             empties_a_survivor: false,
             sessions: SessionLimits::default(),
-            upgraded_at: 0,
             has_adversarial_drift: false,
             corrupts_replicas: false,
             machine: Machine::Memory,

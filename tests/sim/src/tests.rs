@@ -182,7 +182,7 @@ fn recovery_fills_an_empty_split_child_from_its_parent() -> Result<(), Violation
     cluster.run_for(SEC)?;
     let survivor = (cluster.world.leader(S1).unwrap() + 1) % 3;
     starve_replica(&mut cluster.world, survivor, S1, 3 * SEC);
-    cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
+    cluster.world.request_splits_at(vec!["g".into()]);
     cluster.run_for(2 * SEC)?;
     let child = cluster.world.shards[1].clone();
     let lost = [(survivor + 1) % 3, (survivor + 2) % 3];
@@ -215,7 +215,7 @@ fn recovery_does_not_count_an_emptied_node_as_a_voter() -> Result<(), Violation>
     let mut cluster = Cluster::new(plan);
     cluster.require_settled()?;
     cluster.world.disaster_phase.has_begun = true;
-    cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
+    cluster.world.request_splits_at(vec!["g".into()]);
     cluster.run_for(2 * SEC)?;
     assert_eq!(cluster.world.shards.len(), 2);
     cluster.world.retire_node(1, "it is lost".into());
@@ -255,14 +255,14 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
     plan.load.has_transactions = true;
     plan.machine = Machine::ModelStore;
     let mut cluster = Cluster::new(plan);
-    let reshape = |cluster: &mut Cluster, request: MetaRequest, shards: usize| {
+    let reshape = |cluster: &mut Cluster, request: &dyn Fn(&mut crate::world::World), shards: usize| {
         for _ in 0..100 {
-            cluster.world.send_to_placement_driver(OPERATOR, request.clone());
+            request(&mut cluster.world);
             if cluster.run_until(SEC / 10, |cluster| cluster.world.shards.len() == shards)? {
                 return Ok(());
             }
         }
-        Err(Violation::new("liveness", format!("{request:?} was never executed")))
+        Err(Violation::new("liveness", format!("the cluster never had {shards} shards")))
     };
     cluster.require_settled()?;
     let mut policy = cluster.world.registry.as_ref().unwrap().policy.clone();
@@ -273,7 +273,7 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
     policy.merge_after_seconds = 0;
     cluster.world.request_change(Change::Policy(policy));
     cluster.run_for(SEC)?;
-    reshape(&mut cluster, MetaRequest::Split(vec!["g".into()]), 2)?;
+    reshape(&mut cluster, &|world| world.request_splits_at(vec!["g".into()]), 2)?;
     cluster.require_splits_finished()?;
     let is_empty = |node: &usize| {
         cluster
@@ -284,8 +284,9 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
     let bystander = (0..7).find(is_empty).unwrap();
     let right = cluster.world.shards[1].shard;
     cluster.world.isolate(bystander, 20 * SEC);
-    reshape(&mut cluster, MetaRequest::Merge(Some(right.0), "g".into()), 1)?;
-    reshape(&mut cluster, MetaRequest::Split(vec!["m".into()]), 2)?;
+    let merge = MetaRequest::Merge(Some(right.0), "g".into());
+    reshape(&mut cluster, &|world| world.send_to_placement_driver(OPERATOR, merge.clone()), 1)?;
+    reshape(&mut cluster, &|world| world.request_splits_at(vec!["m".into()]), 2)?;
     cluster.run_for(20 * SEC)?;
     cluster.require_splits_finished()
 }

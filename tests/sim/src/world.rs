@@ -37,7 +37,6 @@ mod replicas;
 pub mod store;
 
 use crate::checker::Violation;
-use crate::plan::older_nodes::OlderNodes;
 use crate::plan::{FaultKind, RunPlan};
 use crate::record::coverage::Coverage;
 use crate::record::rare_events::RareEvents;
@@ -50,10 +49,9 @@ use crate::world::network::Network;
 use crate::world::node::Node;
 use crate::world::store::StoreContext;
 use floe_checker::random::Random;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::placement::Registry;
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, Descriptor, NodeId};
+use floe_shard::{Descriptor, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -185,32 +183,6 @@ impl World {
     /// Whether this run may corrupt disks, and so permanently lose acknowledged data on some nodes.
     pub(crate) fn may_corrupt_disks(&self) -> bool {
         self.plan.faults.iter().any(|(kind, _)| kind.destroys_data()) || !self.nodes_with_data_loss.is_empty()
-    }
-
-    fn is_older(&self, node: usize) -> bool {
-        match self.plan.older {
-            OlderNodes::None => false,
-            OlderNodes::First => node == 0,
-            OlderNodes::UntilRestart => self.nodes[node].incarnation <= 1,
-            OlderNodes::All => true,
-        }
-    }
-
-    pub(crate) fn has_older_nodes(&self) -> bool {
-        (0..self.nodes.len()).any(|node| self.is_older(node))
-    }
-
-    /// Whether some node is older, or its peers may still think so. They learn of an upgrade only when the node
-    /// connects again, which it never does if its first start after the upgrade fails permanently.
-    pub(crate) fn may_see_older_nodes(&self) -> bool {
-        let is_any_down = self.nodes.iter().any(|node| node.process.is_none());
-        self.has_older_nodes() || matches!(self.plan.older, OlderNodes::UntilRestart) && is_any_down
-    }
-
-    /// The protocol version of a connection.
-    fn version_between(&self, one: CoreAddr, other: CoreAddr) -> u16 {
-        let is_older = [one, other].iter().any(|end| self.is_older(index(end.node)));
-        if is_older { Feature::StoreLiveness.since().0 - 1 } else { ProtocolVersion::NEWEST.0 }
     }
 
     pub(crate) fn is_lost_node(&self, node: NodeId) -> bool {

@@ -7,9 +7,10 @@ fn parse(bytes: &[u8]) -> Option<Manifest> {
     Manifest::parse(Path::new("monday"), bytes)
 }
 
-/// Checks that a manifest round-trips, because a resumed backup rewrites the manifest that it has read.
+/// Checks that a manifest round-trips, because a resumed backup rewrites the manifest that it has read. One of format 1
+/// is only ever read.
 pub fn run(bytes: &[u8]) {
-    let Some(manifest) = parse(bytes) else { return };
+    let Some(manifest) = parse(bytes).filter(|_| !bytes.starts_with(b"floe backup 1")) else { return };
     assert_eq!(parse(manifest.text().as_bytes()), Some(manifest), "a manifest changed when it was written");
 }
 

@@ -34,7 +34,7 @@ pub fn run(bytes: &[u8]) {
                 clip(span)
             }
             TransactionMessage::Request(_, _, TransactionRequest::TransactQueued(both)) => commit(&both.0),
-            TransactionMessage::Request(_, _, request) => drop(Op::from(request.clone()).for_0_3()),
+            TransactionMessage::Request(_, _, request) => drop(Op::from(request.clone())),
             _ => {}
         }
         let again = ControlMessage::decode(&aligned(&body_of(message.clone())));

@@ -4,7 +4,7 @@ use crate::allocator::ALLOCATIONS;
 use bytes::Bytes;
 use floe_core::boot_record::Founding;
 use floe_core::op::{Op, Reply};
-use floe_core::protocol::codec::{self, HEADER_LEN, PROTOCOL_VERSION};
+use floe_core::protocol::codec::{self, HEADER_LEN};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::Shortcuts;
 use floe_core::views::read_cell::ReadCells;
@@ -53,7 +53,7 @@ fn addr(node: usize) -> CoreAddr {
 }
 
 fn peer_up(node: usize) -> Input {
-    Input::PeerUp { peer: addr(node), cores: 1, version: PROTOCOL_VERSION }
+    Input::PeerUp { peer: addr(node), cores: 1 }
 }
 
 impl Node {

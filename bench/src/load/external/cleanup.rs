@@ -3,7 +3,7 @@
 use super::{REQUEST_TIMEOUT, SETUP_TIMEOUT, shards};
 use floe::cli::rows::escape;
 use floe::remote::Connector;
-use floe::{Bytes, Client, ClusterError, ClusterVersion, KeyRange};
+use floe::{Bytes, Client, ClusterError, KeyRange};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -95,12 +95,6 @@ impl Footprint {
             return Ok(());
         }
 
-        // A merge would finalize the cluster's upgrade, which is the operator's decision.
-        if status.version < ClusterVersion::V0_4 {
-            let count = boundaries.len();
-            warnings.push(format!("{count} boundaries remain, because merges require `floe upgrade finish`"));
-            return Ok(());
-        }
         Ok(merge_all(client, boundaries, warnings)?)
     }
 }

@@ -8,7 +8,7 @@
 use super::{failed, warn};
 use crate::common::error::BenchError;
 use crate::common::options::Endpoints;
-use floe::{Client, ClusterStatus, ClusterVersion, KeyRange, ReadError};
+use floe::{Client, KeyRange, ReadError};
 use std::hash::{BuildHasher, RandomState};
 
 /// These are tried in order unless `--prefix` is given. The second sorts after all keys that start with a letter or
@@ -19,11 +19,7 @@ const DEFAULT_PREFIXES: [&str; 2] = ["floe-bench/", "~floe-bench/"];
 const BYTES_AFTER_PREFIX_MAX: u64 = 4 << 20;
 
 /// Returns an unused prefix whose shard boundaries can be removed afterwards. Warns if there is no such prefix.
-pub(super) fn choose_prefix(
-    client: &Client,
-    status: &ClusterStatus,
-    options: &Endpoints,
-) -> Result<String, BenchError> {
+pub(super) fn choose_prefix(client: &Client, options: &Endpoints) -> Result<String, BenchError> {
     let number = RandomState::new().hash_one(0) as u32;
     let starts = options.prefix.as_deref().map_or(DEFAULT_PREFIXES.to_vec(), |start| vec![start]);
     let candidates = Vec::from_iter(starts.iter().map(|start| format!("{start}{number:08x}/")));
@@ -35,9 +31,7 @@ pub(super) fn choose_prefix(
         }
     }
 
-    let obstacle = if status.version < ClusterVersion::V0_4 {
-        Some("merges need `floe upgrade finish`")
-    } else if suitable.is_none() {
+    let obstacle = if suitable.is_none() {
         Some(
             "the shard has too many rows after the prefix for a merge. Choose a --prefix that sorts after them",
         )

@@ -1,5 +1,5 @@
 //! Deletes the expired rows of a span. This runs on the node of the shard's leader, so keys cross the network only in
-//! the Raft log. Before cluster version 0.5, the placement driver runs it.
+//! the Raft log.
 //!
 //! A sweep reads the keys page by page, and deletes them in batches that are conditional on the rows' versions. Reading
 //! and deleting are pipelined, because a writer may also have many batches in flight.

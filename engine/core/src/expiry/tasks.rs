@@ -43,20 +43,10 @@ impl Sweep {
     }
 }
 
-/// Which node reads and deletes the rows of a sweep.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Sweeper {
-    /// The placement driver's node, because leaders of release 0.4 cannot run sweeps.
-    #[default]
-    PlacementDriver,
-    /// The node that leads the shard.
-    Leader,
-}
-
 pub enum ExpiryTask {
     Survey(Arc<Survey>),
     /// Deletes a span's expired rows slice by slice, until none is left or a slice makes no progress.
-    Sweep(Span, Sweeper, Weak<Sweep>),
+    Sweep(Span, Weak<Sweep>),
     /// Runs one slice that the placement driver has requested from this node.
     Slice(Span, Weak<Sweep>),
 }
@@ -68,9 +58,7 @@ impl ExpiryTask {
                 _ = survey.found.set(last_writes(&*port, &survey.shards).await);
                 return;
             }
-            Self::Sweep(span, sweeper, sweep) => {
-                (sweep_span(&*port, span.to_range(), sweeper, &sweep).await, sweep)
-            }
+            Self::Sweep(span, sweep) => (sweep_span(&*port, span.to_range(), &sweep).await, sweep),
             Self::Slice(span, sweep) => (sweep_slice(&*port, span.to_range(), &sweep).await, sweep),
         };
         if let Some(sweep) = sweep.upgrade() {
@@ -108,20 +96,10 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
 }
 
 /// Sweeps a range slice by slice. Returns the keys that remain if a slice makes no progress.
-async fn sweep_span(
-    port: &dyn Port,
-    mut range: KeyRange,
-    sweeper: Sweeper,
-    sweep: &Weak<Sweep>,
-) -> Option<KeyRange> {
+async fn sweep_span(port: &dyn Port, mut range: KeyRange, sweep: &Weak<Sweep>) -> Option<KeyRange> {
     loop {
-        let rest = match sweeper {
-            Sweeper::PlacementDriver => sweep_slice(port, range.clone(), sweep).await?,
-            Sweeper::Leader => {
-                let Some(rest) = request_slice(port, &range, sweep).await else { return Some(range) };
-                rest?
-            }
-        };
+        let Some(rest) = request_slice(port, &range, sweep).await else { return Some(range) };
+        let rest = rest?;
         if rest.start <= range.start {
             return Some(range);
         }

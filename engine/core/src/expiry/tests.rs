@@ -22,8 +22,8 @@ fn sweep_at(expiry: &mut Expiry, clock: Nanos) -> Option<(Span, Arc<Sweep>)> {
     let mut task = None;
     expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
     expiry.review(3 * TTL_NS, |_| None);
-    expiry.poll_tasks(3 * TTL_NS, Sweeper::Leader, |started| task = Some(started));
-    let ExpiryTask::Sweep(span, _, sweep) = task? else { panic!("a task of the wrong kind was started") };
+    expiry.poll_tasks(3 * TTL_NS, |started| task = Some(started));
+    let ExpiryTask::Sweep(span, sweep) = task? else { panic!("a task of the wrong kind was started") };
     let sweep = sweep.upgrade()?;
     assert_eq!(sweep.through.load(Relaxed), 7);
     Some((span, sweep))
@@ -42,7 +42,7 @@ fn mark_is_kept_until_its_whole_span_is_swept() {
     for (swept, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
         let (span, sweep) = sweep_at(&mut expiry, TTL_NS).unwrap();
         assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (swept, Ok(()), 0));
-        expiry.poll_tasks(TTL_NS, Sweeper::Leader, drop);
+        expiry.poll_tasks(TTL_NS, drop);
     }
     assert!(sweep_at(&mut expiry, TTL_NS).is_none() && expiry.dropped.len() == 1);
 }
@@ -55,7 +55,7 @@ fn dropped_surveys_and_sweeps_are_restarted() {
     for _ in 0..2 {
         assert!(sweep_at(&mut expiry, TTL_NS).is_some());
         expiry.survey(0, &map, |_| surveys += 1);
-        expiry.poll_tasks(0, Sweeper::Leader, drop);
+        expiry.poll_tasks(0, drop);
     }
     assert_eq!(surveys, 2);
 }
@@ -69,7 +69,7 @@ fn rule_is_overdue_while_a_shard_does_not_respond() {
             let ExpiryTask::Survey(survey) = task else { panic!("a task of the wrong kind was started") };
             survey.found.set(vec![(KeyRange::all().into(), 7); responses]).unwrap();
         });
-        expiry.poll_tasks(now, Sweeper::Leader, drop);
+        expiry.poll_tasks(now, drop);
         assert_eq!(expiry.overdue_ns(now, &expiry.rules.all[0]), overdue_ns);
     }
 }
@@ -82,7 +82,7 @@ fn overdue_sweep_gets_a_larger_window() {
         let clock = TTL_NS + late_seconds * 1_000_000_000;
         expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
         expiry.review(clock, |_| None);
-        expiry.poll_tasks(clock, Sweeper::Leader, |task| tasks.push(task));
+        expiry.poll_tasks(clock, |task| tasks.push(task));
         let [ExpiryTask::Sweep(.., sweep)] = &tasks[..] else { panic!("there is not exactly one sweep") };
         assert_eq!(sweep.upgrade().unwrap().window.load(Relaxed), expected);
     }
@@ -99,7 +99,7 @@ fn running_sweep_extends_only_to_marks_that_have_become_due() {
     for (clock, through) in [(TTL_NS, 7), (TTL_NS + TTL_NS / 4, 8)] {
         expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
         expiry.review(clock, |_| None);
-        expiry.poll_tasks(clock, Sweeper::Leader, |task| tasks.push(task));
+        expiry.poll_tasks(clock, |task| tasks.push(task));
         let [ExpiryTask::Sweep(.., sweep)] = &tasks[..] else { panic!("there is not exactly one sweep") };
         assert_eq!(sweep.upgrade().unwrap().through.load(Relaxed), through);
     }

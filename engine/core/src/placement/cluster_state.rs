@@ -1,17 +1,13 @@
 //! `ClusterState` is what the threads of one node know about their cluster, behind one mutex. The cores, the
 //! transport and the thread that watches the registry all use it. Cores poll it during housekeeping, so an update
 //! never has to wake anybody.
-//!
-//! It also records which release each peer runs, because older releases cannot apply every kind of log entry. For
-//! example, the first release would skip a command of version 2, so a leader accepts none until it knows that its
-//! followers are newer. Likewise, a shard gets its first `Expiry` entry only when all nodes understand that kind
-//! (`all_know_expiry`). From then on, the shard's own session table shows that they do.
 
 use super::meta_request::{NodeInfo, ShardReport};
 use super::recovery::NodeRecovery;
-use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
+use super::registry::{MemberState, NodeRecord, Policy, Registry};
 use super::status::ClusterStatus;
-use super::version::{self, ClusterFeature, ClusterVersion, Releases, VersionError};
+use super::upgrade::without_splits_and_merges;
+use super::version::{self, ClusterVersion, Releases, VersionError};
 use crate::boot_record::{BootRecord, BootstrapStage, Founding};
 use crate::initial_ids::InitialIds;
 use bytes::Bytes;
@@ -83,14 +79,12 @@ pub struct LockedState {
     pub connected: BTreeSet<NodeId>,
     /// For each other member without such a connection, since when it has had none.
     pub absent: BTreeMap<NodeId, Nanos>,
-    /// The peers that were rejected since the last round of gossip, because the registry lists another directory id.
+    /// The peers that were rejected since the last round of gossip, because of what the copy of the registry says.
     mismatched: BTreeSet<NodeId>,
     /// The release that each node ran when it last connected.
     releases: BTreeMap<NodeId, ClusterVersion>,
-    /// No release before 0.4 has run on the node's directory.
-    knew_versions: bool,
     /// The node's shards may have been created by a release without splits.
-    may_be_from_older_release: bool,
+    may_predate_splits: bool,
     /// The highest id of an initial shard, if those ids are not sequential.
     highest_chosen_id: Option<ShardId>,
     /// Shards that should have a voter on this node, but whose replica does not exist.
@@ -107,21 +101,6 @@ pub struct LockedState {
     pub is_older_copy: bool,
     /// The plan of the last recovery, and the survey that the cores are asked to contribute to.
     pub recovery: NodeRecovery,
-}
-
-impl LockedState {
-    /// The nodes that run a release without splits and without a meta shard.
-    pub fn first_release_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.releases.keys().copied().filter(|node| self.runs_first_release(*node))
-    }
-
-    pub fn runs_first_release(&self, node: NodeId) -> bool {
-        self.release_of(node) == ClusterVersion::V0_1
-    }
-
-    fn release_of(&self, node: NodeId) -> ClusterVersion {
-        self.releases.get(&node).copied().unwrap_or(ClusterVersion::UNKNOWN)
-    }
 }
 
 /// A shard that should have a voter on this node, but whose replica does not exist.
@@ -155,9 +134,8 @@ impl ClusterState {
 
     /// Fills in what is known only once the boot record has been read.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
-        self.locked().may_be_from_older_release =
+        self.locked().may_predate_splits =
             record.settled && !record.knew_splits || record.stage == BootstrapStage::Joined;
-        self.locked().knew_versions = record.knew_versions;
         let node_info = &mut self.locked().node_info;
         node_info.store = record.store_uuid;
         node_info.boot_epoch = record.boot_epoch;
@@ -176,34 +154,24 @@ impl ClusterState {
     /// The cluster version. The result can be too low while the node's copy of the registry is stale or missing,
     /// but never too high.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.registry().map_or(ClusterVersion::V0_1, |registry| registry.cluster_version())
+        self.registry().map_or(ClusterVersion::UNKNOWN, |registry| registry.cluster_version())
     }
 
-    /// Whether every node that may get a replica can apply [`Expiry`](floe_shard::Expiry) entries.
-    pub(crate) fn all_know_expiry(&self) -> bool {
-        self.cluster_version().has(ClusterFeature::SessionExpiry)
-            || self.releases().possibly_older_than(ClusterFeature::SessionExpiry.since()).is_none()
-    }
-
-    /// Fails if the shards' state machine does not support transactions.
-    pub fn check_machine(&self) -> Result<(), VersionError> {
-        version::check_machine(&self.setup.machine)
-    }
-
-    /// Fails if a connected node runs a release without transactions.
-    pub fn check_none_is_outdated(&self) -> Result<(), VersionError> {
-        let locked = self.locked();
-        let connected =
-            Releases(locked.connected.iter().map(|&node| (node, locked.release_of(node))).collect());
-        let Some(node) = connected.known_older_than(ClusterFeature::Transactions.since()) else {
-            return Ok(());
-        };
-        Err(VersionError::PeerWithoutTransactions(node))
-    }
-
-    /// Fails if a node of this release is too old for the cluster version.
+    /// Fails if this node must not connect to a peer of this release.
     pub fn check_accepts_release(&self, release: ClusterVersion) -> Result<(), VersionError> {
-        self.registry().map_or(Ok(()), |registry| registry.check_accepts_release(release))
+        version::check_accepts_release(self.cluster_version(), release)
+    }
+
+    /// Whether the previous release must still be able to open the node's directory.
+    pub fn may_roll_back(&self) -> bool {
+        // A node without an address saves no copy of the registry, so its setting has to decide.
+        let is_held_back = self.setup.node_info.address.is_empty() && !self.setup.finishes_upgrade_alone;
+        is_held_back || self.cluster_version() == ClusterVersion::PREVIOUS
+    }
+
+    /// Whether the shards use a built-in store, which transactions and TTLs need.
+    pub fn has_built_in_store(&self) -> bool {
+        floe_shard::kinds::is_built_in(&self.setup.machine)
     }
 
     /// The releases of all other nodes that may get a replica, as far as this process has learned them from
@@ -226,7 +194,8 @@ impl ClusterState {
             }
         }
         nodes.remove(&NodeId(locked.node_info.node));
-        Releases(nodes.into_iter().map(|node| (node, locked.release_of(node))).collect())
+        let release_of = |node| locked.releases.get(&node).copied().unwrap_or(ClusterVersion::UNKNOWN);
+        nodes.into_iter().map(|node| (node, release_of(node))).collect()
     }
 
     /// Records that a peer with this boot epoch has passed all handshake checks. Its node info from any other boot
@@ -237,11 +206,12 @@ impl ClusterState {
         locked.gossiped.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
     }
 
-    /// Records that a peer was rejected only because the local copy of the registry lists another directory id for it.
+    /// Records that a peer was rejected only because of the local copy of the registry, which lists another directory
+    /// id for it, or a cluster version that excludes its release.
     ///
-    /// The copy may predate the peer's eviction. A newer one normally comes from the meta shard's leader, but the peer
-    /// may be that leader, or be needed to elect one. This node therefore gossips with it.
-    pub fn on_directory_mismatch(&self, node: NodeId) {
+    /// The copy may be stale. A newer one normally comes from the meta shard's leader, but the peer may be that leader,
+    /// or be needed to elect one. This node therefore gossips with it.
+    pub fn on_registry_mismatch(&self, node: NodeId) {
         self.locked().mismatched.insert(node);
     }
 
@@ -254,27 +224,6 @@ impl ClusterState {
             None if self.setup.founding.members == [NodeId(locked.node_info.node)] => locked.node_info.store,
             None => 0,
         }
-    }
-
-    /// The members that are not known to support commands of version 2. The flag is true if the member is known not
-    /// to.
-    pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
-        let members = self.members();
-        let locked = self.locked();
-        let registry = locked.registry.as_deref();
-        let is_out = |node: &NodeId| {
-            let record = registry.and_then(|registry| registry.node(node.0));
-            record.is_some_and(|record| record.state == MemberState::Evicted)
-        };
-        let is_current = |node: &NodeId| {
-            locked.release_of(*node).has(ClusterFeature::Splits)
-                || registry.is_some_and(|registry| registry.can_split.contains_key(&node.0))
-        };
-        let others = members.into_keys().filter(|node| node.0 != locked.node_info.node && !is_out(node));
-        others
-            .map(|node| (node, locked.runs_first_release(node)))
-            .filter(|(node, is_older)| *is_older || !is_current(node))
-            .collect()
     }
 
     /// The node's copy of the registry.
@@ -514,22 +463,16 @@ impl ClusterState {
             NodeRecord { node_info, state: MemberState::Active }
         };
 
-        // A cluster that an earlier release may have created keeps its behavior: no automatic splits or merges, and
-        // no transactions until an operator enables them.
-        let is_from_older_release = self.locked().may_be_from_older_release;
-        let policy = if is_from_older_release { policy.without_splits_and_merges() } else { policy };
-        let is_new = !is_from_older_release
-            && self.locked().knew_versions
-            && self.setup.release == ClusterVersion::NEWEST;
-        let mut with_splits = self.locked().releases.clone();
-        with_splits.retain(|_, release| release.has(ClusterFeature::Splits));
+        let policy =
+            if self.locked().may_predate_splits { without_splits_and_merges(policy) } else { policy };
+        // Use what the handshakes have shown, because a founder may be lost before its first report.
+        let can_split = self.locked().releases.keys().map(|node| (node.0, self.setup.can_split)).collect();
 
         let highest_chosen_id = self.locked().highest_chosen_id;
-        let mut registry = Registry {
-            is_new,
+        Registry {
+            cluster_version: self.setup.release,
             // A node that joins starts from the sequential ids, and must ask its peers which have been replaced.
             has_merges: highest_chosen_id.is_some(),
-            transactions: if is_from_older_release { Transactions::Off } else { Transactions::Wanted },
             origin: own.store,
             cluster,
             founding: (
@@ -541,11 +484,8 @@ impl ClusterState {
             next_shard: highest_chosen_id.map_or(founding.shards.into(), |id| id.0) + 1,
             nodes: founding.members.iter().map(record).collect(),
             boundaries: founding.boundaries,
-            // Use what the handshakes have shown, because a founder may be lost before its first report.
-            can_split: with_splits.keys().map(|node| (node.0, self.setup.can_split)).collect(),
+            can_split,
             ..Registry::empty(policy)
-        };
-        registry.maybe_raise(&self.releases(), self.setup.finishes_upgrade_alone);
-        registry
+        }
     }
 }

@@ -22,7 +22,6 @@ use super::range_pin::RangePin;
 use super::registry::{Registry, SplitRecord};
 use super::status::mebibytes;
 use super::sweep::SLICE;
-use super::version::VersionError;
 use crate::key_text::escape;
 
 /// The maximum number of concurrent automatic merges.
@@ -80,8 +79,6 @@ pub(crate) enum MergeError {
     TooLarge { side: &'static str, shard: u64, bytes: u64 },
     #[error("the state machine of node {0} does not implement `merge`")]
     MachineCannotMerge(u64),
-    #[error(transparent)]
-    Version(VersionError),
     /// One of the shards has rejected the merge, for this reason.
     #[error("{0}")]
     Rejected(String),

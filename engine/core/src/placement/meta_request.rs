@@ -12,7 +12,6 @@ use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use super::ttl::Rule;
-use crate::features::{Feature, ProtocolVersion};
 use bytes::Bytes;
 use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::transaction::Span;
@@ -81,7 +80,7 @@ pub enum MetaRequest {
     /// A node's periodic report.
     Report(Report),
     /// Changes the registry unconditionally. The reply is a committed registry that includes the change. Nodes use
-    /// this to join. Operators use it only with older releases.
+    /// this to join.
     Change(Change),
     /// Asks for the cluster's status.
     Status,
@@ -92,53 +91,33 @@ pub enum MetaRequest {
     /// Gossip between two nodes: the sender's node infos and its copy of the registry. The receiver replies with
     /// its own.
     Gossip(Vec<NodeInfo>, Option<Registry>),
-    /// Unconditionally requests shard boundaries at these keys. The reply is sent once they exist. Operators use it
-    /// only with older releases.
-    Split(Vec<Vec<u8>>),
-    /// The encoding of `ControlRequest::Ranges` up to protocol 5.
-    Ranges(u64),
+    /// Retired. These two keep the numbers of the later variants.
+    RetiredSplit,
+    RetiredRanges,
     /// Changes the registry if it still has this version. `None` only asks for the version.
     ChangeAt(Option<u64>, Change),
     /// Asks which orders are making no progress.
     Stuck,
-    /// Like [`MetaRequest::Split`], but new boundaries are recorded only if the registry still has this version.
-    /// `None` only asks for the version.
+    /// Requests shard boundaries at these keys, if the registry still has this version. `None` only asks for the
+    /// version. The reply is sent once they exist.
     SplitAt(Option<u64>, Vec<Vec<u8>>),
     /// Removes the boundary at this key, provided that the given shard still begins there. The reply is sent once
     /// the boundary is gone.
     Merge(Option<u64>, Vec<u8>),
-    /// Asks at which of these keys shards may merge automatically. Requires cluster version 0.4.
+    /// Asks at which of these keys shards may merge automatically.
     AutomaticAmong(Vec<Vec<u8>>),
-    /// Treats the boundaries at these keys as if automatic splits had created them. Requires cluster version 0.4.
+    /// Treats the boundaries at these keys as if automatic splits had created them.
     MakeAutomatic(Vec<Vec<u8>>),
-    /// A node's load report. Requires cluster version 0.4.
+    /// A node's load report.
     Load(Load),
     /// Asks for the TTL rules.
     Ttls,
     /// Sets a range's TTL in nanoseconds, or removes it, if the rules still have this version. `None` as the
-    /// version only asks for it. Requires cluster version 0.4.
+    /// version only asks for it.
     SetTtl(Option<u64>, Span, Option<u64>),
     /// Announces that a restore is about to raise the row versions of some range to this floor. The meta shard
-    /// raises its own versions first, so that a recovery knows of the floor even if that range is lost. Requires
-    /// cluster version 0.5.
+    /// raises its own versions first, so that a recovery knows of the floor even if that range is lost.
     RecordVersions(u64),
-}
-
-impl MetaRequest {
-    /// Whether the request may be sent to a node that speaks this protocol version. A node with protocol 6 closes
-    /// the connection when it gets an unknown request, whereas earlier ones reject the request.
-    pub fn is_supported_by(&self, protocol: ProtocolVersion) -> bool {
-        protocol.has(match self {
-            Self::AutomaticAmong(_) | Self::MakeAutomatic(_) => Feature::AutomaticBoundaries,
-            Self::Load(_) => Feature::LoadReports,
-            Self::Ttls | Self::SetTtl(..) => Feature::TtlRules,
-            Self::Change(Change::FinishUpgrade) | Self::ChangeAt(_, Change::FinishUpgrade) => {
-                Feature::FinishUpgrade
-            }
-            Self::RecordVersions(_) => Feature::RecordedVersionFloors,
-            _ => return true,
-        })
-    }
 }
 
 /// A change to the registry.
@@ -172,8 +151,7 @@ pub enum Change {
     /// Cancels this shard's move or split, and drops the requested boundaries in its range. It is only allowed in a
     /// [`MetaRequest::ChangeAt`].
     Cancel(u64),
-    /// Enables transactions, which also locks out nodes of older releases. The flag is `true` if an operator is
-    /// asking. Otherwise this succeeds only in a new cluster, or on a single node without an address.
+    /// Has no effect. A node of release 0.6 sends it if its copy of the registry is stale.
     EnableTransactions(bool),
     /// Raises the cluster version to the newest one that the placement driver knows, which locks out nodes of older
     /// releases.
@@ -202,7 +180,7 @@ pub enum MetaReply {
     Explanation(Explanation),
     /// The reply to [`MetaRequest::Plan`].
     Plan(Vec<MoveStatus>),
-    /// The reply to a split or to [`MetaRequest::Ranges`]: the position at which to continue, and a page of encoded
+    /// The reply to a split or a merge: the position at which to continue, and a page of encoded
     /// descriptors. For a split, the position is the number of requested keys that the page covers, after sorting
     /// them and removing duplicates. 0 means that it covers all of them.
     Ranges(u64, Vec<Vec<u8>>),

@@ -20,7 +20,7 @@ use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Regi
 use super::stalls::{Stalls, WaitingOrder};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
-use super::version::{ClusterFeature, Releases};
+use super::version::{ClusterVersion, Releases};
 use floe_raft::{Nanos, if_planted};
 use floe_shard::{Descriptor, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,15 +142,6 @@ impl PlacementDriver {
                 let planner = self.planner(now, draft);
                 MetaReply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
-            MetaRequest::Split(keys) => {
-                self.plan_splits(now, draft);
-                let reply = draft.cut(keys, &self.directory)?;
-                for key in keys.iter() {
-                    self.directory.kept.set(key, true);
-                }
-                self.plan_splits(now, draft);
-                reply
-            }
             MetaRequest::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
             MetaRequest::Merge(seen_version, key) => {
                 self.with_merges(now, draft, |merges, draft, directory, context| {
@@ -161,7 +152,8 @@ impl PlacementDriver {
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
             MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             MetaRequest::Gossip(..)
-            | MetaRequest::Ranges(_)
+            | MetaRequest::RetiredSplit
+            | MetaRequest::RetiredRanges
             | MetaRequest::RecordVersions(_)
             | MetaRequest::Ttls
             | MetaRequest::SetTtl(..) => {
@@ -216,12 +208,8 @@ impl PlacementDriver {
     ) -> T {
         let reporting =
             BTreeSet::from_iter(self.node_stats.keys().copied().filter(|&node| self.is_reporting(now, node)));
-        let outdated =
-            draft.check_releases(ClusterFeature::Merges.since(), &self.releases, "merges need").err();
-        let obstacle = outdated.map(MergeError::Version).or_else(|| {
-            let node = reporting.iter().find(|&&node| self.stats_of(node).lacks_merge)?;
-            Some(MergeError::MachineCannotMerge(*node))
-        });
+        let lacks_merge = reporting.iter().find(|&&node| self.stats_of(node).lacks_merge);
+        let obstacle = lacks_merge.map(|node| MergeError::MachineCannotMerge(*node));
         let is_led = &|shard: &Listing| shard.leader.is_some_and(|node| reporting.contains(&node));
         call(
             &mut self.merges,
@@ -336,7 +324,9 @@ impl PlacementDriver {
         }
         record.node_info = check_node_info(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
-        draft.maybe_raise(&self.releases, self.finishes_alone);
+        if self.finishes_alone && draft.is_embedded() {
+            draft.cluster_version = ClusterVersion::NEWEST;
+        }
 
         let mut newer = Vec::new();
         for shard in &report.shards {
@@ -555,10 +545,7 @@ impl PlacementDriver {
                 draft.pins.retain(|pin| pin.start != *start);
                 Ok(())
             }
-            Change::EnableTransactions(is_by_operator) => {
-                draft.maybe_raise(&self.releases, self.finishes_alone);
-                Ok(draft.enable_transactions(is_by_operator, &self.releases)?)
-            }
+            Change::EnableTransactions(_) => Ok(()),
             Change::FinishUpgrade => {
                 Ok(draft.finish_upgrade(&self.releases, |node| self.is_reporting(now, node))?)
             }
@@ -595,8 +582,7 @@ impl PlacementDriver {
     }
 
     fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), PlacementError> {
-        let outdated = self.releases.known_older_than(ClusterFeature::SplitCancellation.since());
-        draft.cancel_splits(self.listing(shard)?, outdated)?;
+        draft.cancel_splits(self.listing(shard)?);
         // A removal can simply be withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
         for record in draft.moves.iter_mut().filter(|record| record.shard == shard && !record.is_given_up) {

@@ -128,8 +128,6 @@ pub(crate) enum PinError {
     /// The pin violates this rule.
     #[error("{0}")]
     Invalid(&'static str),
-    #[error("preferred leaders need cluster version 0.4: run `floe upgrade finish`")]
-    LeaderNeedsUpgrade,
     #[error("the split of shard {0} is still being cancelled: pin the range when that is done")]
     SplitBeingCancelled(u64),
     #[error(

@@ -59,7 +59,7 @@ use floe_shard::BadDescriptor;
 use floe_shard::ownership::{RecoveryOrder, ReplicaReport};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::registry::{Balance, MemberState, Registry, Transactions};
+use super::registry::{Balance, MemberState, Registry};
 
 pub use assessment::{LostShard, RecoveryPlan};
 pub use losses::{LOST_NODE_TEXT, Losses, lost_node_message};
@@ -203,10 +203,9 @@ impl StoredPlan {
             return None;
         }
 
-        // A recovered shard has only one voter, so repairs must be on. Its log also has entries that releases
-        // before 0.3 cannot apply, so the cluster version must be at least 0.3.
+        // A recovered shard has only one voter, so repairs must be on.
         next.policy.balance = next.policy.balance.max(Balance::RepairOnly);
         next.policy.balance_after_split = false;
-        Some(Registry { transactions: Transactions::On, has_merges: true, ..next })
+        Some(Registry { has_merges: true, ..next })
     }
 }

@@ -1,25 +1,16 @@
 //! The registry holds the cluster's metadata: its nodes, settings, pins and orders. It is a single row of the meta
 //! shard. Only the placement driver changes it, and every node keeps a copy that may be out of date.
 //!
-//! Its archived layout is a format on disk and on the wire, so newer fields occupy what used to be padding. The
-//! magic in front of a stored registry depends on the cluster version, so that a release that is too old cannot
-//! read it:
-//!
-//! | magic | written by |
-//! |---|---|
-//! | `floemet1` | builds before splits (`registry/compat.rs`) |
-//! | `floemet2` | cluster version 0.2 |
-//! | `floemet3` | cluster version 0.3 |
-//! | `floemet4` | cluster version 0.4 and later |
-
-mod compat;
+//! Its archived layout is a format on disk and on the wire, so newer fields occupy what used to be padding. A stored
+//! registry begins with the magic `floemet4`. `upgrade.rs` reads those with an older magic.
 
 use super::error::{NodeError, PlacementError};
 use super::merges::MergeError;
-use super::meta_request::{NodeInfo, pack, unpack};
+use super::meta_request::NodeInfo;
 use super::range_pin::RangePin;
 use super::split_size::SPLIT_MIB_MIN;
-use super::version::{ClusterFeature, ClusterVersion};
+use super::upgrade;
+use super::version::ClusterVersion;
 use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -75,7 +66,7 @@ pub struct Policy {
     /// or by pins.
     ///
     /// 0 disables automatic merges. The default is 3,600, or 0 in a cluster that an earlier release created.
-    // This field occupies what used to be padding, so older releases ignore it and write 0.
+    // A registry that was stored without this field has zeroed padding in its place.
     pub merge_after_seconds: u32,
     /// The rate at which a node may send data for moves, and at which it may receive, in bytes per second. It
     /// limits the average over several moves, not the speed of a single one. The minimum is 1 MiB, and the default
@@ -100,8 +91,8 @@ pub struct Policy {
     /// While it is set, voters are spread over zones even though `balance` is `Off`.
     pub balance_after_split: bool,
     /// The split size that the cluster has chosen, or 0 (see `split_size.rs`).
-    // This field occupies what used to be padding, so older releases ignore it and write 0.
-    pub(super) automatic_split_mib: u16,
+    // A registry that was stored without this field has zeroed padding in its place.
+    pub(crate) automatic_split_mib: u16,
 }
 
 impl Policy {
@@ -119,19 +110,6 @@ impl Policy {
             split_load: 0,
             balance_after_split: false,
             automatic_split_mib: 0,
-        }
-    }
-
-    /// Turns off automatic splits and merges, for a cluster that an earlier release created. Its applications may
-    /// rely on certain keys staying in one shard.
-    pub(super) fn without_splits_and_merges(self) -> Self {
-        Self {
-            split_bytes: 0,
-            automatic_split_mib: 0,
-            merge_after_seconds: 0,
-            split_load: 0,
-            balance_after_split: false,
-            ..self
         }
     }
 
@@ -195,7 +173,7 @@ impl NodeRecord {
 
 /// A [`Move`] as it is stored.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(super) struct MoveRecord {
+pub(crate) struct MoveRecord {
     pub shard: u64,
     pub epoch: u64,
     pub from: Option<u64>,
@@ -228,7 +206,7 @@ impl MoveRecord {
 
 /// A [`Split`] as it is stored.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(super) struct SplitRecord {
+pub(crate) struct SplitRecord {
     pub shard: u64,
     pub range_epoch: u64,
     pub child: u64,
@@ -242,24 +220,11 @@ impl SplitRecord {
     }
 }
 
-/// Whether a cluster accepts transactions.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transactions {
-    /// Disabled until an operator enables them, because an earlier release has run the cluster.
-    Off,
-    /// To be enabled as soon as all members are known to run a release that supports them.
-    Wanted,
-    /// Permanently enabled.
-    On,
-}
-
-/// The magic of a registry with transactions enabled. Earlier releases do not know it, so they cannot run such a
-/// cluster.
-const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
-/// The corresponding magic for cluster version 0.4 and later.
-const MAGIC_WITH_VERSION: &[u8] = b"floemet4";
-const _: () =
-    assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` must move no field");
+const MAGIC: &[u8] = b"floemet4";
+const _: () = assert!(
+    std::mem::offset_of!(ArchivedRegistry, origin) == 16,
+    "the fields before `origin` must fit into the padding"
+);
 const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "newer fields must fit into the padding");
 
 /// A cluster's nodes, settings, moves and splits.
@@ -267,55 +232,49 @@ const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "newer fields must fit 
 pub struct Registry {
     /// Increases with each change.
     pub version: u64,
-    /// This and the next four fields occupy what was padding in `floemet2`, so older nodes ignore them and write
-    /// zeros.
-    pub transactions: Transactions,
+    /// Release 0.6 keeps a setting here, which it reads while the cluster has its version.
+    pub(crate) reserved: u8,
     /// Whether shards may have been merged or recovered, or initial shards have other ids than the sequential ones.
     /// If so, a shard's range may be wider than a cached map says, or may belong to another shard.
     pub has_merges: bool,
-    /// The cluster version, if it is 0.4 or later. Read it through [`Self::cluster_version`].
-    pub(super) finished: ClusterVersion,
-    /// The cluster was bootstrapped by this release, and gets the newest version as soon as all founders are known
-    /// to run it.
-    pub(super) is_new: bool,
+    pub(crate) cluster_version: ClusterVersion,
     /// How many node numbers the next joining node skips, because a lost majority may have assigned them.
-    pub(super) numbers_to_skip: u32,
+    pub(crate) numbers_to_skip: u32,
     /// The directory id of the first placement driver. It distinguishes clusters that have the same cluster number.
     pub origin: u128,
     pub cluster: u128,
     /// The fields of [`Founding`], for nodes that join.
-    pub(super) founding: (Vec<u64>, u32, u32),
-    pub(super) boundaries: Vec<Vec<u8>>,
+    pub(crate) founding: (Vec<u64>, u32, u32),
+    pub(crate) boundaries: Vec<Vec<u8>>,
     /// The kind of the shards' state machine.
-    pub(super) machine: String,
+    pub(crate) machine: String,
     /// The shard id that the next split assigns.
-    pub(super) next_shard: u64,
+    pub(crate) next_shard: u64,
     /// The cluster-wide settings.
     pub policy: Policy,
     /// Every node that has ever been a member, in ascending order.
     pub nodes: Vec<NodeRecord>,
     /// The moves in progress, at most one per shard.
-    pub(super) moves: Vec<MoveRecord>,
+    pub(crate) moves: Vec<MoveRecord>,
     /// The splits in progress.
-    pub(super) splits: Vec<SplitRecord>,
+    pub(crate) splits: Vec<SplitRecord>,
     /// Boundaries that operators have requested and that do not exist yet.
-    pub(super) cuts: BTreeSet<Vec<u8>>,
+    pub(crate) cuts: BTreeSet<Vec<u8>>,
     /// The pins, in key order. They do not overlap.
-    pub(super) pins: Vec<RangePin>,
-    /// The nodes that have run a release with splits, and whether their state machines can split.
-    pub(super) can_split: BTreeMap<u64, bool>,
+    pub(crate) pins: Vec<RangePin>,
+    /// For each node that has reported, whether its state machine can split.
+    pub(crate) can_split: BTreeMap<u64, bool>,
 }
 
 impl Registry {
     /// A registry without nodes or orders.
-    pub(super) fn empty(policy: Policy) -> Self {
+    pub(crate) fn empty(policy: Policy) -> Self {
         let (founding, boundaries, machine, nodes, moves, splits, cuts, pins, can_split) = Default::default();
         Self {
             version: 0,
-            transactions: Transactions::Off,
+            reserved: 0,
             has_merges: false,
-            finished: ClusterVersion::UNKNOWN,
-            is_new: false,
+            cluster_version: ClusterVersion::UNKNOWN,
             numbers_to_skip: 0,
             origin: 0,
             cluster: 0,
@@ -336,31 +295,20 @@ impl Registry {
     /// Decodes a registry that this build or an earlier one has stored. Returns `None` if it is invalid or has a
     /// newer cluster version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        unpack(bytes)
-            .or_else(|| decode_with_magic(MAGIC_WITH_TRANSACTIONS, bytes))
-            .or_else(|| {
-                decode_with_magic(MAGIC_WITH_VERSION, bytes)
-                    .filter(|registry: &Self| registry.finished <= ClusterVersion::NEWEST)
-            })
-            .or_else(|| decode_with_magic::<compat::FirstRegistry>(b"floemet1", bytes).map(Self::from))
+        decode_with_magic(MAGIC, bytes)
+            .filter(|registry: &Self| registry.cluster_version <= ClusterVersion::NEWEST)
+            .or_else(|| upgrade::decode_registry(bytes))
     }
 
-    /// Encodes the registry, with the magic for its cluster version.
     pub fn encode(&self) -> Bytes {
-        match self.cluster_version() {
-            ClusterVersion::V0_2 => pack(self),
-            ClusterVersion::V0_3 => encode_with_magic(MAGIC_WITH_TRANSACTIONS, self),
-            _ => encode_with_magic(MAGIC_WITH_VERSION, self),
-        }
+        encode_with_magic(MAGIC, self)
     }
 
-    /// Enables merges in this draft, which raises the cluster version to at least 0.3. Returns whether they were
-    /// already enabled.
+    /// Enables merges in this draft. Returns whether they were already enabled.
     pub(super) fn allow_merges(&mut self, obstacle: Option<&MergeError>) -> Result<bool, MergeError> {
         if let Some(obstacle) = obstacle {
             return Err(obstacle.clone());
         }
-        self.raise_to(ClusterFeature::Merges.since());
         Ok(std::mem::replace(&mut self.has_merges, true))
     }
 

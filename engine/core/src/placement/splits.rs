@@ -12,7 +12,6 @@
 //! the parent to increment its range epoch without splitting, and the parent's Raft log decides which of the two
 //! happens. Either way, the child's id is never reused.
 
-use super::ClusterFeature;
 use super::directory::{Directory, Listing};
 use super::error::PlacementError;
 use super::meta_request::MetaReply;
@@ -44,7 +43,7 @@ const PAGE_BYTES: usize = 256 << 10;
 pub(crate) enum SplitError {
     #[error("no shard can split: the state machine of node {0} does not implement `split`")]
     MachineCannotSplit(u64),
-    #[error("no shard can split until node {0} has run this release: start it, or drain it")]
+    #[error("no shard can split until node {0} has reported to the meta shard: start it, or drain it")]
     NodeNotReported(u64),
     #[error("a key of {0} bytes can't be a boundary: it must have 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength(usize),
@@ -52,10 +51,6 @@ pub(crate) enum SplitError {
     Pinned { key: Vec<u8>, pin: Box<RangePin> },
     #[error("{0} boundaries would be pending, which is too many: request fewer at a time")]
     TooManyCuts(usize),
-    #[error(
-        "a split in progress cannot be cancelled while node {0} runs an earlier release: upgrade it, or drain it"
-    )]
-    NodeCannotCancel(u64),
 }
 
 impl Registry {
@@ -150,9 +145,6 @@ impl Registry {
     /// Adds a pin or replaces the one with the same range, and requests boundaries at both its ends.
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), PlacementError> {
         pin.validate()?;
-        if pin.leader.is_some() && !self.cluster_version().has(ClusterFeature::LeaderBalancing) {
-            return Err(PinError::LeaderNeedsUpgrade.into());
-        }
 
         // A pin that forbids splits must not be accepted while an order could still split its range. That includes
         // a cancelled order, which a leader with an older registry may yet execute.
@@ -190,22 +182,14 @@ impl Registry {
 
     /// Cancels a shard's split and drops the cuts in its range. `outdated` names a node whose release is too old to
     /// support cancellation, if there is one.
-    pub(super) fn cancel_splits(
-        &mut self,
-        parent: &Listing,
-        outdated: Option<u64>,
-    ) -> Result<(), SplitError> {
+    pub(super) fn cancel_splits(&mut self, parent: &Listing) {
         let shard = parent.shard();
         let Descriptor { range, epoch, .. } = &parent.descriptor;
         let is_open = |order: &&mut SplitRecord| order.shard == shard && epoch.range <= order.range_epoch;
         if let Some(order) = self.splits.iter_mut().find(is_open).filter(|order| !order.is_cancelled()) {
-            if let Some(node) = outdated {
-                return Err(SplitError::NodeCannotCancel(node));
-            }
             order.key.clear();
         }
         self.cuts.retain(|key| parent.is_meta() || !range.contains(key));
-        Ok(())
     }
 
     /// The shards that contain cuts, in key order. Takes O(log shards) time for each.

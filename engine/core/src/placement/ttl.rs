@@ -27,8 +27,6 @@ pub enum TtlError {
     TooShort,
     #[error("the TTL rules would exceed their total limit of {RULES_BYTES_MAX} bytes: remove some")]
     TooManyRules,
-    #[error("expiry needs cluster version 0.4: upgrade all nodes, then run `floe upgrade finish`")]
-    NeedsUpgrade,
     #[error("only the built-in stores support expiry")]
     CustomMachine,
 }

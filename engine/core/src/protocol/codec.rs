@@ -71,7 +71,6 @@ pub use pieces::{PIECE_BYTES, PeerHead, cut, parse_peer_header};
 pub use plain::{PlainAnswer, PlainFrames, PlainRequest, UnlockedGet};
 pub use support::{decode_support, encode_support};
 
-use crate::features::ProtocolVersion;
 use bytes::Bytes;
 #[cfg(doc)]
 use floe_shard::peer::PeerBatch;
@@ -80,10 +79,10 @@ use floe_shard::peer::PeerBatch;
 pub const HEADER_LEN: usize = 32;
 /// The maximum size of a frame body. It leaves room for one log entry of up to 16 MiB.
 pub const FRAME_BYTES_MAX: usize = 24 << 20;
-/// The newest protocol version that this build speaks. `features.rs` lists what each version adds.
-pub const PROTOCOL_VERSION: u16 = ProtocolVersion::NEWEST.0;
-/// The oldest protocol version that this build speaks.
-pub const PROTOCOL_VERSION_MIN: u16 = ProtocolVersion::OLDEST.0;
+/// The protocol version of this release. Its frames are those of version 9, so the number only identifies the release.
+pub const PROTOCOL_VERSION: u16 = 10;
+/// The protocol version of the previous release, which is the oldest that this build speaks.
+pub const PROTOCOL_VERSION_MIN: u16 = 9;
 
 const MAGIC: [u8; 4] = *b"FLOE";
 /// The kind of a piece of a long frame. See `pieces.rs`.

@@ -1,11 +1,11 @@
 //! The control plane: all requests to a node other than reads and writes of shards, and their replies.
 //!
 //! A [`ControlMessage`] is sent in a frame of kind 3, as one rkyv archive. The archived layouts are part of
-//! protocol 6. Older peers and clients do not know such frames, so `compat/v5.rs` translates for them.
+//! the protocol.
 //!
 //! A new request needs changes in four files:
 //!
-//! 1. A variant here, and an arm in `is_supported_by` that names its protocol [`Feature`].
+//! 1. A variant at the end of [`ControlRequest`] and of [`ControlReply`].
 //! 2. An arm in `transport/gateway/control.rs`, which checks who may ask and replies to clients.
 //! 3. An arm in `worker/peers/inbox.rs`, which replies to other nodes' cores.
 //! 4. A method in `client/remote/connector.rs`.
@@ -24,7 +24,6 @@ use self::check::{CheckReply, CheckStep};
 use self::listing::{Listing, Lookup};
 use crate::boot_record::BootstrapStage;
 use crate::error::ClusterError;
-use crate::features::{Feature, ProtocolVersion};
 use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
 use crate::placement::{MetaReply, MetaRequest};
 use crate::protocol::codec;
@@ -80,24 +79,6 @@ pub enum ControlRequest {
     },
 }
 
-impl ControlRequest {
-    /// Whether the request may be sent to a node that speaks this protocol version. See
-    /// [`MetaRequest::is_supported_by`].
-    pub fn is_supported_by(&self, protocol: ProtocolVersion) -> bool {
-        protocol.has(match self {
-            Self::Meta(request) => return request.is_supported_by(protocol),
-            Self::Checkpoints => Feature::CheckpointStatus,
-            Self::Losses(_) => Feature::LostNodes,
-            Self::Check(..) => Feature::ConsistencyChecks,
-            Self::Compact(_) => Feature::ManualCompaction,
-            Self::ContendedKeys => Feature::ContendedKeys,
-            Self::Metrics => Feature::NodeMetrics,
-            Self::RecordStore { .. } => Feature::Readmissions,
-            _ => return true,
-        })
-    }
-}
-
 /// The reply to the [`ControlRequest`] of the same name.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control replies are rare")]
@@ -112,7 +93,7 @@ pub enum ControlReply {
     Tune(Result<Vec<SettingStatus>, String>),
     /// The reply of the placement driver, or of the node itself.
     Meta(MetaReply),
-    /// The node's stage, and a checksum of its bootstrap settings. The first release sends no checksum.
+    /// The node's stage, and a checksum of its bootstrap settings.
     Bootstrap(BootstrapStage, Option<u64>),
     /// The total number of descriptors that the sender has now been given, and the new ones in encoded form.
     Ranges(u64, Vec<Vec<u8>>),
@@ -147,9 +128,7 @@ impl From<ControlError> for ClusterError {
             ControlError::Unsupported => Self::Refused(
                 "the meta shard's leader does not support this request: upgrade its node".into(),
             ),
-            ControlError::NoMetaShard => {
-                Self::NoMetaShard("a node runs an older release; upgrade all nodes".into())
-            }
+            ControlError::NoMetaShard => Self::NoMetaShard("its first shard has not created it yet".into()),
             ControlError::NotLeader(_) => Self::Unanswered(ControlError::NO_LEADER.into()),
             ControlError::Unavailable(reason) | ControlError::Unanswered(reason) => Self::Unanswered(reason),
         }
@@ -180,7 +159,7 @@ pub enum ControlMessage {
     Farewell,
     /// Requests and replies of transactions and snapshots.
     Transactions(Vec<TransactionMessage>),
-    /// Between cores, from protocol 7 on: a message about the repair of a corrupt replica.
+    /// Between cores: a message about the repair of a corrupt replica.
     Repair(floe_shard::RepairMessage),
 }
 

@@ -1,4 +1,4 @@
-//! The handshake that precedes the first frame of a connection. Between two current nodes it runs as follows:
+//! The handshake that precedes the first frame of a connection. Between two nodes it runs as follows:
 //!
 //! ```text
 //! dialer                           acceptor
@@ -10,7 +10,7 @@
 //! final verdict ->
 //! ```
 //!
-//! The messages have fixed sizes:
+//! The messages have fixed sizes. Their layouts never change, so that every release can read why it was rejected:
 //!
 //! ```text
 //! hello, 80 bytes, little-endian        reply and final verdict, 256 bytes
@@ -33,14 +33,13 @@
 //!
 //! A *client* (kind 1) may connect to any node, and its connection stays with that node's gateway. Its node id,
 //! directory id and boot epoch are all 0. It may also send 0 as the cluster, and learn the cluster from the reply.
-//! `for rows` is 1 if the client connects in order to read and write rows. It is 0 for administrative commands and
-//! for clients of older builds.
+//! `for rows` is 1 if the client connects in order to read and write rows. It is 0 for administrative commands.
 //!
 //! # The postscript
 //!
-//! An address does not prove who is listening there. So from protocol 6 on, the dialer names the node that it wants
+//! An address does not prove who is listening there. So the dialer names the node that it wants
 //! to reach, and both ends state their *origin*, the random identity of their cluster ([`ClusterState::origin`]).
-//! Older builds read exactly 80 bytes, so these fields are in a separate *postscript*, which a core offers by
+//! The hello has no room left, so these fields are in a separate *postscript*, which a core offers by
 //! setting byte 19. The acceptor requests it with a reply of code 65535, and checks it before anything else. A
 //! client finds the origin in the reply.
 //!
@@ -52,11 +51,10 @@
 //! random number that identifies its own latest start, and the number of the other end's latest start that it
 //! knows. Both compare what they receive with what they have recorded (`incarnations.rs`).
 //!
-//! If both nodes send a start number (older builds send 0), the dialer gives a *final verdict*: a reply in the
+//! If both nodes send a start number, the dialer gives a *final verdict*: a reply in the
 //! same format as the acceptor's. A connection therefore counts only once both ends have agreed, and the reason for
 //! a refusal appears in the logs of both, whichever end refused.
 
-use crate::features::{Feature, ProtocolVersion};
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
 use crate::protocol::incarnations::HelloRejection;
@@ -242,24 +240,9 @@ impl HelloIdentity {
 }
 
 impl Hello {
-    /// The newest protocol version that the sender speaks.
-    pub fn protocol(&self) -> ProtocolVersion {
-        ProtocolVersion(self.protocol_max)
-    }
-
-    /// Whether the sender understands a feature.
-    pub fn has(&self, feature: Feature) -> bool {
-        self.protocol().has(feature)
-    }
-
     /// The sender's release.
     pub fn release(&self) -> ClusterVersion {
-        ClusterVersion::of_protocol(self.protocol())
-    }
-
-    /// The code with which to reject the sender for a TLS problem.
-    pub fn code_for_tls(&self) -> RefusalCode {
-        if self.has(Feature::TlsRefusals) { RefusalCode::Tls } else { RefusalCode::Version }
+        ClusterVersion::of_protocol(self.protocol_max)
     }
 
     /// The hello of a client. A `cluster` of 0 accepts any cluster.
@@ -333,6 +316,27 @@ impl Hello {
     pub fn common_version(&self, other: &Self) -> Option<u16> {
         let newest = self.protocol_max.min(other.protocol_max);
         (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
+    }
+
+    /// Says which of two ends without a [common version](Self::common_version) must be upgraded. This one is a node.
+    pub fn explain_mismatch(&self, other: &Self) -> String {
+        let Self { node, protocol_min, .. } = *self;
+        let own = self.release();
+        let oldest = ClusterVersion::of_protocol(protocol_min);
+        match other.kind {
+            _ if other.protocol_max > protocol_min => {
+                format!("{node} runs release {own}, which is too old: upgrade it")
+            }
+            HelloKind::Client => {
+                format!(
+                    "{node} runs release {own}, which serves clients from release {oldest} on: upgrade the client"
+                )
+            }
+            HelloKind::Core => format!(
+                "{node} runs release {own}, which can't run beside releases before {oldest}: stop all nodes, then start \
+                 them with release {own}"
+            ),
+        }
     }
 
     /// Encodes the hello, without its postscript.

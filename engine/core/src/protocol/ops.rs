@@ -1,16 +1,13 @@
 //! Converts an [`Op`] and its [`Reply`] to and from the messages on the wire. Each [`OpClass`] has its own kind of
-//! message, and all three layouts are released formats.
+//! message, and all three layouts are part of the protocol.
 //!
-//! The layout of a scan has no field for "keys only", so that is encoded in the lowest byte of `bytes_max`. An
-//! older node ignores the marker and sends the values too.
+//! The layout of a scan has no field for "keys only", so that is encoded in the lowest byte of `bytes_max`.
 
 use super::control::{ControlMessage, ControlReply, ControlRequest};
 use super::transaction::{QueuedTransact, TransactionMessage, TransactionRequest, result_of};
-use crate::features::{Feature, ProtocolVersion};
 use crate::op::{Op, OpClass, Reply};
-use crate::placement::ClusterFeature;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
+use floe_shard::{Answer, NodeId, PeerMessage, Query, Request, Route};
 
 /// An op or a reply, converted to the message for its kind of frame.
 #[allow(clippy::large_enum_variant, reason = "a message is destructured immediately")]
@@ -107,45 +104,6 @@ fn answer_of(reply: Reply) -> Answer {
     }
 }
 
-/// Why a node is too old for an op. Each variant has the node's number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnsupportedOp {
-    #[error("node {0} runs an older release that does not support queries: upgrade it")]
-    Query(u64),
-    #[error(
-        "node {0} runs an older release that does not support replies, additions or exactly-once writes: upgrade it"
-    )]
-    ExtendedCommand(u64),
-    #[error("node {0} runs a release without transactions: upgrade it")]
-    Transaction(u64),
-    /// The op also needs a newer cluster version.
-    #[error("node {0} runs an older release: upgrade it, then run `floe upgrade finish`")]
-    UnfinishedUpgrade(u64),
-}
-
-/// Fails if a node with this protocol version would not understand the op.
-pub fn check_protocol(op: &Op, NodeId(node): NodeId, peer: ProtocolVersion) -> Result<(), UnsupportedOp> {
-    Err(match op {
-        Op::Query { .. } if !peer.has(Feature::CustomQueries) => UnsupportedOp::Query(node),
-        Op::Write { command, .. }
-            if !peer.has(Feature::ExtendedCommands) && CommandHead::version_of(command) > 1 =>
-        {
-            UnsupportedOp::ExtendedCommand(node)
-        }
-        Op::Meta(request) if !request.is_supported_by(peer) => UnsupportedOp::UnfinishedUpgrade(node),
-        _ if !peer.has(Feature::Mutations) && op.required_feature() == Some(ClusterFeature::Mutations) => {
-            UnsupportedOp::UnfinishedUpgrade(node)
-        }
-        _ if !peer.has(Feature::ExtendedCoordination) && op.for_0_3().is_none() => {
-            UnsupportedOp::UnfinishedUpgrade(node)
-        }
-        _ if !peer.has(Feature::Transactions) && op.class() == OpClass::Coordination => {
-            UnsupportedOp::Transaction(node)
-        }
-        _ => return Ok(()),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_only_scan_uses_the_released_marker_in_bytes_max() {
+    fn keys_only_scan_uses_a_marker_in_bytes_max() {
         for (is_keys_only, on_the_wire) in [(false, 0x1FF), (true, 0x1A5)] {
             let scan = |bytes_max| {
                 let query = Query::Scan {

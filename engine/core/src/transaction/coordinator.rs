@@ -41,7 +41,6 @@ use self::snapshot::{SnapshotCoordinator, SnapshotRequest};
 use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
 use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
-use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{Backoff, Port};
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
@@ -118,39 +117,12 @@ impl Coordinator {
         self.bytes_max.store(bytes, Relaxed);
     }
 
-    /// Records that the cluster has reached this version. Until the first call, the coordinator behaves as in release
-    /// 0.3.
-    pub fn on_cluster_version(&self, version: ClusterVersion) {
-        self.resolver.cluster_version.raise_to(version);
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        self.resolver.cluster_version.get()
-    }
-
-    /// Whether the cluster is known to have the feature.
-    fn has(&self, feature: ClusterFeature) -> bool {
-        self.resolver.cluster_version.has(feature)
-    }
-
     /// Serves a commit or a snapshot, and forwards any other transaction request to its shard or node.
     ///
     /// # Errors
     /// The rejection, or the reason why the outcome is unknown. The request is rejected as `Busy` if the node's
-    /// memory budget is exhausted, and as `Disabled` if it requires `ExtendedTransactions` and the cluster is not
-    /// known to have them.
+    /// memory budget is exhausted.
     pub async fn serve(&self, request: Op, deadline: Nanos) -> Outcome {
-        let too_new = || {
-            Reply::Refused(Refusal::Disabled {
-                reason: "this node has not yet seen `floe upgrade finish` take effect".into(),
-            })
-        };
-        let request = if self.has(ClusterFeature::ExtendedTransactions) {
-            request
-        } else {
-            request.for_0_3().ok_or_else(too_new)?
-        };
-
         let bytes = REQUEST_BYTES + request.size();
         // Every request is charged, even one that is then rejected, and the charge is returned below.
         let bytes_in_flight = self.bytes.fetch_add(bytes, Relaxed) + bytes;
@@ -164,8 +136,7 @@ impl Coordinator {
                 result
             }
             Op::Snapshot { spans, backup, accepts_list } => {
-                let may_share = self.has(ClusterFeature::ExtendedTransactions);
-                let request = SnapshotRequest { spans, backup, accepts_list, may_share };
+                let request = SnapshotRequest { spans, backup, accepts_list };
                 Box::pin(self.snapshots.take(request, deadline)).await
             }
             request => self.port.send(request, deadline).await.outcome(),
@@ -199,8 +170,8 @@ impl Coordinator {
         let mut backoff = Backoff::default();
         let mut time_to_live_ms = TIME_TO_LIVE_MS;
         let mut rejections = 0;
-        let mut may_stage = self.has(ClusterFeature::StagedCommits) && can_be_staged(transact);
-        let mut claims = CommitClaims::new(&*self.port, queue_entry.is_some(), self.cluster_version());
+        let mut may_stage = can_be_staged(transact);
+        let mut claims = CommitClaims::new(&*self.port, queue_entry.is_some());
         loop {
             let plan = self.plan(transact);
             let now = self.port.now();
@@ -217,9 +188,7 @@ impl Coordinator {
             let mut is_first_in_queue = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
-            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. })))
-                && self.has(ClusterFeature::ExtendedTransactions)
-            {
+            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) {
                 let ticket = *ticket.get_or_insert_with(|| {
                     queue_entry.map_or_else(|| self.port.draw_ticket(), |entry| entry.ticket)
                 });
@@ -334,11 +303,13 @@ mod tests {
     use crate::routing::task::block_on;
     use SentStep::{Commit, Prepare};
     use floe_shard::transaction::TransactionStep;
-    use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
+    use floe_shard::{
+        LeaderReply, LeaderRequest, NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head,
+    };
     use parking_lot::Mutex;
 
     /// A port that responds to writes immediately with scripted replies, and records the transaction step in each
-    /// write.
+    /// write. It grants every claim.
     struct ScriptedPort {
         table: RoutingTable,
         replies: Vec<Reply>,
@@ -357,7 +328,17 @@ mod tests {
             &self.table
         }
         fn respond(&self, request: Op, _: Nanos) -> Wait {
-            let Op::Write { command, .. } = request else { return ready(Reply::Done) };
+            let command = match request {
+                Op::Write { command, .. } => command,
+                Op::Leader(_, request) => match &*request {
+                    LeaderRequest::Propose(_, command) => command.clone(),
+                    LeaderRequest::Claim(_) => {
+                        return ready(Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into()));
+                    }
+                    _ => return ready(Reply::Done),
+                },
+                _ => return ready(Reply::Done),
+            };
             let mut steps = self.steps.lock();
             steps.push(TransactionStep::decode(split_head(&command).unwrap().1).unwrap());
             ready(self.replies[steps.len() - 1].clone())

@@ -37,8 +37,6 @@ use std::task::{Context, Poll, Waker};
 /// The maximum number of requests in flight that may return a large response.
 const LARGE_IN_FLIGHT_MAX: usize = 8;
 const SECOND: Nanos = 1000 * MS;
-/// Every node learns within this time that an upgrade has been finished.
-const UPGRADE_PROPAGATION_NS: Nanos = 2 * SECOND;
 
 type Item = Result<Event, ReadError>;
 /// A feed's first key and its number.
@@ -426,18 +424,8 @@ impl WatchStream {
         let is_at_poll_limit = was_long_poll && failure == Reply::busy(BusyReason::Requests);
         feed.failing = Some((since, tries + 1));
         feed.may_long_poll = feed.may_long_poll && !is_at_poll_limit;
-        let error = match port.refresh_route(&Position::At(id.start.clone()), failure, self.caller.deadline())
-        {
-            Err(Reply::Refused(Refusal::Disabled { .. }))
-                if now < since + UPGRADE_PROPAGATION_NS.min(timeout_ns) =>
-            {
-                None
-            }
-            Err(Reply::Refused(Refusal::Disabled { reason })) => {
-                Some(ReadError::Refused(format!("watches need `floe upgrade finish`: {reason}")))
-            }
-            refreshed => refreshed.err().map(read_failure),
-        };
+        let refreshed = port.refresh_route(&Position::At(id.start.clone()), failure, self.caller.deadline());
+        let error = refreshed.err().map(read_failure);
         if let Some(error) = error.clone().filter(|error| !error.is_retryable()) {
             return self.fail(error);
         }

@@ -5,7 +5,6 @@
 //! | check | guards | what happens to the write |
 //! |---|---|---|
 //! | `request_limits` | the table of requests, their memory, and the WAL's queue | rejected as `Busy` on arrival |
-//! | `command_gate` | nodes too old to apply the command | rejected as `Unavailable` before each attempt |
 //! | `backpressure` | disk space, memtables and the WAL's size | rejected as `Busy` by its replica |
 //! | `write_throttle` | flushes, compactions and WAL truncation that fall behind | applied, but its response is delayed |
 //!
@@ -19,7 +18,6 @@
 //! larger batches, and passes a burst to the core a few thousand writes at a time.
 
 pub(super) mod backpressure;
-pub(super) mod command_gate;
 pub mod node_budgets;
 pub(super) mod replay_budget;
 pub(super) mod request_limits;

@@ -42,10 +42,8 @@ use super::startup::settle::Settling;
 use super::startup::start::FoundAtStart;
 use super::stopping::Stopping;
 use crate::boot_record::BootRecord;
-use crate::features::{Feature, ProtocolVersion};
 use crate::metrics::{add, set};
 use crate::op::Reply;
-use crate::placement::ClusterFeature;
 use crate::protocol::codec;
 use crate::protocol::control::ControlMessage;
 use crate::seam::{BackgroundTask, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
@@ -184,7 +182,7 @@ impl Core {
             }
             Input::Disk { op, result } => self.on_disk(now, op, result, effects)?,
             Input::PeerUp { peer, .. } if ownership::disconnect_if_barred(peer, cx) => {}
-            Input::PeerUp { peer, cores, version } => self.peer_up(now, peer, cores, version),
+            Input::PeerUp { peer, cores } => self.peer_up(now, peer, cores),
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
             Input::SendQueue { peer, bytes } => cx.connections.on_send_queue(peer, bytes),
             Input::FrameDropped { peer } => {
@@ -254,15 +252,9 @@ impl Core {
     }
 
     /// Registers a new connection.
-    pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
-        let version = ProtocolVersion(version);
-        self.shared.connections.on_up(peer, cores, version);
-        self.shared.outbox.on_peer_up(peer, version);
-        if version.has(Feature::StoreLiveness) {
-            self.shared.multi.supporting_peer_up(now, peer, cores);
-        } else {
-            self.shared.multi.peer_up(now, peer.node, cores);
-        }
+    pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
+        self.shared.connections.on_up(peer, cores);
+        self.shared.multi.supporting_peer_up(now, peer, cores);
         self.housekeeping_at = now;
     }
 
@@ -541,11 +533,7 @@ impl Core {
         checks::tick_checks(cx);
         cx.config.cells.compactions.advance(now, cx.config.me.core, cx.multi);
 
-        // Only the cores in tests have no cluster state, and they are never rolled back.
-        let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
-        if version.is_none_or(|version| version.has(ClusterFeature::WalSnapshots)) {
-            cx.multi.allow_wal_snapshots(cx.config.shortcuts.wal_snapshot_bytes_max);
-        }
+        cx.multi.allow_wal_snapshots(cx.config.shortcuts.wal_snapshot_bytes_max);
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
         self.router.log_pressure = self.backpressure.log_pressure(cx.wal);
         let gone = cx.config.cells.views.take_gone(now);
@@ -643,7 +631,7 @@ fn send_frames(cx: &mut Context) {
         cx.connections.record_sent(peer);
         cx.effects.urgent_sends.push((peer, count_sent(cx.config, codec::encode_support(&message))));
     });
-    cx.outbox.flush(cx.config.me.node, cx.connections, |peer, frame, is_urgent| {
+    cx.outbox.flush(cx.connections, |peer, frame, is_urgent| {
         let frames = if is_urgent { &mut cx.effects.urgent_sends } else { &mut cx.effects.sends };
         frames.push((peer, count_sent(cx.config, frame)));
     });

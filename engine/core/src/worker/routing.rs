@@ -22,7 +22,6 @@ mod responses;
 use self::replica_locations::ReplicaLocations;
 use self::requests::{Origin, Pending, RequestState, Requests};
 use self::responses::{ViewResponder, prepare_local_response, reject_mismatched_response};
-use super::admission::command_gate::CommandGate;
 use super::admission::request_limits;
 use super::admission::write_throttle::WriteThrottle;
 use super::cluster::driver_host::{self, DriverHost};
@@ -33,7 +32,7 @@ use crate::expiry::LeaderSweeps;
 use crate::metrics::{CoreMetrics, add, set};
 use crate::op::{Op, OpClass, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
-use crate::protocol::ops::{Message, check_protocol};
+use crate::protocol::ops::Message;
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
 use crate::tuning::CoreMemory;
 use bytes::Bytes;
@@ -61,7 +60,6 @@ pub(crate) struct Router {
     /// The registry says that shards may have merged.
     has_merges: bool,
     sweeps: LeaderSweeps,
-    command_gate: CommandGate,
     view_responder: ViewResponder,
     write_throttle: WriteThrottle<DelayedResponse>,
     /// The write pressure that applies to all shards of the core, as of its last housekeeping.
@@ -213,9 +211,6 @@ impl Router {
         pending.place = RequestState::Submitted;
         let op = pending.op.clone();
         let is_local = pending.origin.is_local();
-        if let Err(reply) = self.command_gate.check(&op, cx) {
-            return self.on_answer(id, reply, None, cx);
-        }
         let multi = &mut *cx.multi;
         let views = &cx.config.cells.views;
         let submitted = match op {
@@ -417,21 +412,11 @@ impl Router {
 
         let op = &pending.op;
         let bytes_max = cx.config.send_queue_bytes_max;
-        let refused = match (op.class(), check_protocol(op, peer.node, cx.connections.version(peer))) {
-            (OpClass::Meta, Err(why)) => Some(MetaResult::Err(ControlError::refused(why)).into()),
-            (OpClass::Shard, Err(why)) => {
-                Some(Reply::Refused(Refusal::Unavailable { reason: why.to_string() }))
-            }
-            (class, _)
-                if (class == OpClass::Shard || op.command().is_some())
-                    && op.size() > UNRESERVED_BYTES_MAX =>
-            {
-                cx.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
-            }
-            _ => None,
-        };
-        if let Some(reply) = refused {
-            return self.finish(id, reply, cx);
+        if (op.class() == OpClass::Shard || op.command().is_some())
+            && op.size() > UNRESERVED_BYTES_MAX
+            && let Err(refusal) = cx.connections.reserve(peer, op.size(), bytes_max)
+        {
+            return self.finish(id, Reply::Refused(refusal), cx);
         }
 
         pending.place = RequestState::Forwarded(peer);
@@ -456,19 +441,9 @@ impl Router {
         from: Option<CoreAddr>,
         cx: &mut Context,
     ) {
-        // A node of the first release has no meta shard.
-        let is_too_old = |node: &NodeId| {
-            shard == ShardId::META
-                && cx
-                    .config
-                    .cluster_state
-                    .as_ref()
-                    .is_some_and(|state| state.locked().runs_first_release(*node))
-        };
         // Use only nodes that have sent something. A node that rejects this one also appears connected for a
         // moment, and a request sent there would have an unknown outcome.
-        let is_reachable =
-            |node: &NodeId| cx.connections.has_received_from(*node, shard) && !is_too_old(node);
+        let is_reachable = |node: &NodeId| cx.connections.has_received_from(*node, shard);
         let Some(pending) = self.requests.get_mut(id) else { return };
         let next = match self.replica_locations.get(shard).filter(is_reachable) {
             Some(node) => Some(node),

@@ -25,7 +25,7 @@ use floe_shard::CoreAddr;
 
 /// How long the core waits for requests in flight. It waits as long again for its WAL to be sealed.
 const DRAIN_NS: Nanos = 3_000 * MS;
-/// How long the core waits for its peers' farewells. Peers of older builds send none.
+/// How long the core waits for its peers' farewells. A peer that has crashed sends none.
 const FAREWELL_NS: Nanos = 1_000 * MS;
 
 /// How long the core may spend on trimming its WAL.

@@ -88,7 +88,7 @@ const GROUPS: &[Group] = &[
     ("Setting up and running nodes", &["local", "node", "config", "cert"]),
     ("Reading and writing rows", &["put", "get", "delete", "add", "scan", "watch", "ttl"]),
     ("Bulk data and backups", &["import", "export", "backup", "restore"]),
-    ("Monitoring and maintenance", &["status", "may-stop", "check", "compact", "tune", "upgrade", "enable"]),
+    ("Monitoring and maintenance", &["status", "may-stop", "check", "compact", "tune", "upgrade"]),
     ("Shards and placement", &["split", "merge", "pin", "move", "drain", "cancel", "explain", "balance"]),
     ("Repair and recovery", &["evict", "admit", "recover", "salvage", "wal"]),
     ("Shell integration", &["completions"]),
@@ -116,9 +116,6 @@ enum Command {
     /// Finalizes an upgrade.
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Finalizes an upgrade to release 0.3. `floe upgrade finish` includes this step.
-    #[command(subcommand)]
-    Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
     Merge(ranges::MergeArgs),
     Pin(pin::PinArgs),
@@ -185,7 +182,6 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Backup(args) => backup::backup(&args)?,
         Command::Restore(args) => backup::restore(&args)?,
         Command::Upgrade(command) => upgrade::run(&command)?,
-        Command::Enable(command) => backup::enable(&command)?,
         Command::Split(args) => ranges::split(args)?,
         Command::Merge(args) => ranges::merge(args)?,
         Command::Pin(args) => pin::run(args)?,

@@ -114,14 +114,13 @@ impl Connector {
     pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
             Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
-            Err(ControlError::Unsupported) => Ok(Vec::new()),
             _ => Err(no_answer(endpoint)),
         }
     }
 
     /// Asks one node for the ten keys with the most waiting transactions in the shards that it leads.
     ///
-    /// It reports only keys that the caller's role may read. A node of an older release reports none.
+    /// It reports only keys that the caller's role may read.
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
@@ -132,27 +131,20 @@ impl Connector {
     ) -> Result<Vec<ContendedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::ContendedKeys, limit)? {
             Ok(ControlReply::ContendedKeys(keys)) => Ok(keys),
-            Err(ControlError::Unsupported) => Ok(Vec::new()),
             _ => Err(no_answer(endpoint)),
         }
     }
 
-    /// Asks one node for its load metrics. Returns `None` for a node of an older release.
+    /// Asks one node for its load metrics.
     #[doc(hidden)]
-    pub fn ask_load_metrics(
-        &self,
-        endpoint: &str,
-        limit: Duration,
-    ) -> Result<Option<NodeMetrics>, ConnectError> {
+    pub fn ask_load_metrics(&self, endpoint: &str, limit: Duration) -> Result<NodeMetrics, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Metrics, limit)? {
-            Ok(ControlReply::Metrics(metrics)) => Ok(Some(*metrics)),
-            Err(ControlError::Unsupported) => Ok(None),
+            Ok(ControlReply::Metrics(metrics)) => Ok(*metrics),
             _ => Err(no_answer(endpoint)),
         }
     }
 
-    /// Asks one node which checkpoints it holds for an unfinished backup. Returns `None` if it holds none, or runs
-    /// an older build.
+    /// Asks one node which checkpoints it holds for an unfinished backup. Returns `None` if it holds none.
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
@@ -163,12 +155,11 @@ impl Connector {
     ) -> Result<Option<HeldCheckpoints>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Checkpoints, limit)? {
             Ok(ControlReply::Checkpoints(held)) => Ok(held),
-            Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }
     }
 
-    /// Asks one node which members it is not connected to, and for how long. A node of an older build reports none.
+    /// Asks one node which members it is not connected to, and for how long.
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
@@ -179,7 +170,6 @@ impl Connector {
     ) -> Result<Vec<(u64, Duration)>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Absent, limit)? {
             Ok(ControlReply::Absent(nodes)) => Ok(nodes),
-            Err(ControlError::Unsupported) => Ok(Vec::new()),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -192,20 +182,19 @@ impl Connector {
         Ok(self.connect_blocking(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
     }
 
-    /// Asks one node which I/O driver it uses. Returns `None` for a node of an older build.
+    /// Asks one node which I/O driver it uses. The result is never `None`.
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
     pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Driver, limit)? {
             Ok(ControlReply::Driver(driver)) => Ok(Some(driver)),
-            Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }
     }
 
     /// Asks one node for the notice that it shows its operator while it has no replicas
-    /// ([`Engine::notice`](crate::Engine::notice)). A node of an older build has none.
+    /// ([`Engine::notice`](crate::Engine::notice)).
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
@@ -232,7 +221,7 @@ impl Connector {
     }
 
     /// Has the node at `endpoint` record the directory id of the node at `admitted`, in case it has forgotten that id
-    /// while the two were connected. A node of an older release does nothing.
+    /// while the two were connected.
     #[doc(hidden)]
     pub fn ask_to_record_store(
         &self,
@@ -248,8 +237,7 @@ impl Connector {
             boot_epoch: hello.boot_epoch,
         };
         match self.ask_node(endpoint, request, limit).map_err(unanswered)? {
-            Ok(ControlReply::RecordStore) | Err(ControlError::Unsupported) => Ok(()),
-            Ok(_) => Err(mismatched_response()),
+            Ok(ControlReply::RecordStore) | Ok(_) => Err(mismatched_response()),
             Err(error) => Err(error.into()),
         }
     }
@@ -321,8 +309,7 @@ impl Connector {
     /// Asks one node for its settings, and validates `changes` without applying them. `changes` may be empty.
     ///
     /// # Errors
-    /// The node would reject the changes, runs an older release, cannot be reached, or does not respond within
-    /// `limit`.
+    /// The node would reject the changes, cannot be reached, or does not respond within `limit`.
     pub fn ask_settings(
         &self,
         endpoint: &str,
@@ -367,12 +354,9 @@ fn tune(changes: &[(&str, &str)], is_dry_run: bool) -> ControlRequest {
 }
 
 fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {
-    const TOO_OLD: &str = "the node runs an older release, which can't show or change its settings while it runs: \
-                           upgrade it, or change its configuration and restart it";
     match reply {
         Ok(ControlReply::Tune(settings)) => settings.map_err(ClusterError::Refused),
         Ok(_) => Err(mismatched_response()),
-        Err(ControlError::Unsupported) => Err(ClusterError::Refused(TOO_OLD.into())),
         Err(error) => Err(error.into()),
     }
 }

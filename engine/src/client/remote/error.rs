@@ -5,8 +5,7 @@
 use crate::session::frames::FrameError;
 use crate::tls::TlsError;
 use crate::transport::{DialError, RefusalCode, is_closed_by_peer};
-use floe_core::compat::texts::is_about_lost_node;
-use floe_core::placement::recovery::lost_node_message;
+use floe_core::placement::recovery::{LOST_NODE_TEXT, lost_node_message};
 use floe_shard::{BadDescriptor, NodeId};
 use std::io;
 use std::time::Duration;
@@ -58,10 +57,6 @@ pub(crate) enum LinkError {
     WrongRanges,
     #[error("the shards are changing faster than they can be listed: try again")]
     MapUnstable,
-    #[error("a map's columns differ in length")]
-    MapMalformed,
-    #[error("a map's shards don't cover every key once")]
-    MapIncomplete,
 
     // The client has closed the connection.
     #[error("the node stops")]
@@ -141,7 +136,7 @@ fn advice(failures: &[(String, String)]) -> &'static str {
     let any = |matches: fn(&str) -> bool| failures.iter().any(|(_, reason)| matches(reason));
     if any(is_full) {
         "disconnect other clients, or raise `clients_max` in the nodes' configurations"
-    } else if any(is_about_lost_node) {
+    } else if any(|reason| reason.contains(LOST_NODE_TEXT)) {
         "specify a surviving node"
     } else if any(is_about_tls) {
         "see the node's log for details"

@@ -10,7 +10,6 @@ use super::losses::KnownLosses;
 use super::{ConnectError, Connector, Remote};
 use crate::tls::Keyring;
 use crate::transport::Hello;
-use floe_core::features::Feature;
 use floe_shard::NodeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -91,7 +90,7 @@ impl Connector {
         {
             return Err(LinkError::WrongOrigin { node, origin: hello.origin });
         }
-        if for_rows && hello.origin == 0 && hello.has(Feature::ClusterOrigin) && self.origin().is_some() {
+        if for_rows && hello.origin == 0 && self.origin().is_some() {
             return Err(LinkError::OriginUnknown(node));
         }
         if self.expected.node.is_some_and(|expected| expected != hello.node) {

@@ -16,8 +16,6 @@ use super::routes::RequestTable;
 use crate::session::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::tls::Cipher;
 use crate::transport::{Channel, Hello};
-use floe_core::features::Feature;
-use floe_core::protocol::codec::Info;
 use floe_core::protocol::control::ControlMessage;
 use floe_core::protocol::control::listing::{Listing, Members};
 use floe_os::sys::poll;
@@ -298,9 +296,7 @@ impl IoThread {
             return;
         }
         self.identify_at = now + IDENTIFY_EVERY_NS;
-        let Some((link_id, connection)) =
-            self.connections().find(|(_, connection)| connection.hello.has(Feature::ClusterOrigin))
-        else {
+        let Some((link_id, connection)) = self.connections().next() else {
             return;
         };
         let connector = self.inner.connector.clone();
@@ -328,7 +324,7 @@ impl IoThread {
         }
         self.inner.connector.verify_identity(hello, self.inner.for_rows)?;
         table.cluster = hello.cluster;
-        table.up(link_id, hello.node, hello.protocol());
+        table.up(link_id, hello.node);
         let reader = FrameReader::new(cipher.clone());
         let writer = FrameWriter::new(cipher.clone());
         self.link_ios[link_id].connection = Some(OpenConnection {
@@ -450,7 +446,6 @@ impl IoThread {
                     let done = self.inner.table.lock().on_answers(link_id, batch.messages);
                     deliver(done);
                 }
-                Frame::Info(Info::Map(info)) => self.inner.on_map(link_id, info)?,
                 Frame::Control(message, _) => match *message {
                     ControlMessage::Listing(listing) => {
                         if let Listing::Members(members) = &listing {

@@ -8,14 +8,10 @@ use crate::session::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::tls::Cipher;
 use crate::transport::{self, Channel, Hello, HelloKind};
 use bytes::Bytes;
-use floe_core::compat::v5;
-use floe_core::features::Feature;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::listing::{Listing, Lookup};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_shard::NodeId;
-use floe_shard::peer::{PeerBatch, PeerMessage};
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -40,7 +36,7 @@ impl Connector {
         Ok((channel, hello))
     }
 
-    /// Sends one control request over a new connection, in an encoding that the node understands.
+    /// Sends one control request over a new connection.
     pub(super) fn ask_node(
         &self,
         endpoint: &str,
@@ -92,32 +88,11 @@ impl BlockingConnection {
         request: ControlRequest,
     ) -> Result<Result<ControlReply, ControlError>, LinkError> {
         let remaining_ns = self.limit.as_nanos().try_into().unwrap_or(u64::MAX);
-        if !request.is_supported_by(self.hello.protocol()) {
-            return Ok(Err(ControlError::Unsupported));
-        }
-        let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };
-        if self.hello.has(Feature::ControlFrames) {
-            self.send(message.encode())?;
-            let ControlMessage::Reply(_, reply) = self.receive_control()? else {
-                return Err(LinkError::UnexpectedResponse);
-            };
-            return Ok(reply);
-        }
-
-        // Nodes up to protocol 5 have no control frames, so wrap the request in a batch frame.
-        let Some(message) = v5::encode(message, NodeId(0)) else {
-            return Ok(Err(ControlError::Unsupported));
+        self.send(ControlMessage::Request { id: 1, remaining_ns, request }.encode())?;
+        let ControlMessage::Reply(_, reply) = self.receive_control()? else {
+            return Err(LinkError::UnexpectedResponse);
         };
-        self.send(Some(
-            codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat(),
-        ))?;
-        if let Frame::Batch(batch) = self.receive()?
-            && let Some(first) = batch.messages.into_iter().next()
-            && let Some(PeerMessage::Answer { answer, .. }) = first.into_message()
-        {
-            return Ok(v5::decode_reply(&request, &answer));
-        }
-        Err(LinkError::UnexpectedResponse)
+        Ok(reply)
     }
 
     fn send(&self, frame: Option<Vec<u8>>) -> Result<(), LinkError> {
@@ -162,14 +137,8 @@ impl BlockingConnection {
         Ok(listing)
     }
 
-    /// Fetches the node's status page by page. An older node sends it in one frame.
+    /// Fetches the node's status page by page.
     pub(super) fn status(mut self) -> Result<NodeStatus, LinkError> {
-        if !self.hello.has(Feature::PagedListings) {
-            let Info::Status(status) = self.ask(&Info::AskStatus)? else {
-                return Err(LinkError::UnexpectedResponse);
-            };
-            return Ok(status);
-        }
         self.send(Lookup::Status.encode())?;
         let mut shards = Vec::new();
         loop {
@@ -183,14 +152,8 @@ impl BlockingConnection {
         }
     }
 
-    /// Fetches the node's whole shard map page by page. An older node sends it in one frame.
+    /// Fetches the node's whole shard map page by page.
     pub(super) fn map(mut self) -> Result<MapInfo, LinkError> {
-        if !self.hello.has(Feature::PagedListings) {
-            let Info::Map(map) = self.ask(&Info::AskMap { known: 0 })? else {
-                return Err(LinkError::UnexpectedResponse);
-            };
-            return Ok(map);
-        }
         let mut pages = MapPages::default();
         while let Some(key) = pages.next_key() {
             self.send(Lookup::ranges_from(&key).encode())?;

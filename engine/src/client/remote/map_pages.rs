@@ -4,10 +4,9 @@
 //! shards that it overlaps.
 
 use super::error::LinkError;
-use crate::MapInfo;
 use bytes::Bytes;
 use floe_core::protocol::control::listing::{Page, span_of};
-use floe_shard::{Descriptor, KeyRange, ShardMap};
+use floe_shard::Descriptor;
 
 /// How many times the listing may step back because a page no longer lines up with the earlier ones.
 const REWINDS_MAX: usize = 64;
@@ -51,26 +50,6 @@ impl MapPages {
         }
         Ok(())
     }
-}
-
-/// Decodes the whole shard map that an older node has sent. Returns `None` if the node has omitted it because the
-/// client already has it.
-///
-/// # Errors
-/// The shards cannot be decoded, or do not cover every key exactly once.
-pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, LinkError> {
-    let is_known = info.shards.is_empty() && known > 0;
-    if info.nodes.len() != info.addresses.len() || !(is_known || info.shards.len() == info.leaders.len()) {
-        return Err(LinkError::MapMalformed);
-    }
-    if is_known {
-        return Ok(None);
-    }
-    let shards = info.shards.iter().map(|bytes| Descriptor::decode(bytes)).collect::<Result<Vec<_>, _>>()?;
-    if span_of(&shards) != Some(KeyRange::all()) {
-        return Err(LinkError::MapIncomplete);
-    }
-    Ok(Some(ShardMap::new(shards)))
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@
 //!   later resolve to another node.
 
 use super::error::LinkError;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::protocol::control::listing::Members;
 use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
@@ -38,8 +37,6 @@ pub(super) struct Link {
     is_endpoint: bool,
     /// The link does not lead to a member of the cluster.
     is_gone: bool,
-    /// The newest protocol version that the node supports.
-    pub(super) protocol: ProtocolVersion,
     /// Why there is no connection. It is `None` while the link is up, and until the first attempt has failed.
     pub(super) failure: Option<LinkError>,
     /// How often the link has gone down, or has failed to come up.
@@ -95,11 +92,6 @@ impl Link {
 
     pub(super) fn is_up(&self) -> bool {
         self.state == LinkState::Up
-    }
-
-    /// Whether the link is up and its node understands a feature.
-    pub(super) fn has(&self, feature: Feature) -> bool {
-        self.protocol.has(feature)
     }
 
     /// Whether a heartbeat has been unanswered for longer than `limit` with no traffic at all. While bytes are
@@ -169,11 +161,10 @@ impl Pool {
         self.links.push(Link { address, is_endpoint: true, state: LinkState::Wanted, ..Link::default() });
     }
 
-    pub(super) fn up(&mut self, index: usize, node: NodeId, protocol: ProtocolVersion) {
+    pub(super) fn up(&mut self, index: usize, node: NodeId) {
         let link = &mut self.links[index];
         link.node = Some(node);
         link.state = LinkState::Up;
-        link.protocol = protocol;
         link.failure = None;
         link.is_heartbeat_due = true;
         link.heartbeat_sent_at = None;
@@ -347,7 +338,7 @@ mod tests {
     fn pool() -> Pool {
         let mut pool = Pool::default();
         pool.add_endpoint("endpoint".into());
-        pool.up(0, NodeId(1), ProtocolVersion::NEWEST);
+        pool.up(0, NodeId(1));
         pool.on_members(members(1, &[1, 2, 3, 4]));
         pool
     }
@@ -387,7 +378,7 @@ mod tests {
         left.sort();
         assert_eq!(left, ["n100", "n101", "n102"]);
         let index = pool.iter().position(|link| link.address == "n100").unwrap();
-        pool.up(index, NodeId(100), ProtocolVersion::NEWEST);
+        pool.up(index, NodeId(100));
         assert_eq!(
             (pool.departed(), pool.choose(0, None, None), pool.choose(0, None, None)),
             (vec![0], Some(index), Some(index))

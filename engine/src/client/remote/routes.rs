@@ -22,13 +22,11 @@ use super::usage::Usage;
 use crate::mailbox::completions::CompletionAllocator;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::compat::{texts, v5};
-use floe_core::features::{Feature, ProtocolVersion};
-use floe_core::op::{OpClass, Reply};
-use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, UnlockedGet, encode_info};
+use floe_core::op::{NODE_STOPPED, OpClass, Reply};
+use floe_core::protocol::codec::{ClientMessage, PlainAnswer, UnlockedGet};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
-use floe_core::protocol::ops::{Message, check_protocol};
+use floe_core::protocol::ops::Message;
 use floe_core::protocol::transaction::TransactionMessage;
 use floe_core::routing::routing_table::Position;
 use floe_os::throttled;
@@ -108,10 +106,6 @@ pub(super) struct RequestTable {
     leaders: Leaders,
     /// Each shard's replicas at the time of its lookup. A node that no longer has its replica forwards the request.
     replicas: BTreeMap<ShardId, Arc<[ReplicaPlace]>>,
-    /// The last complete map that an older node has sent.
-    pub(super) last_full_map: Arc<ShardMap>,
-    /// The version of that map, or 0 if there is none.
-    pub(super) version: u64,
     /// The time of the last tick.
     now: Nanos,
     /// A lower bound on all deadlines.
@@ -159,7 +153,7 @@ impl RequestTable {
             "write {id} is routed again in state {:?}",
             pending.state
         );
-        // A plain request names no view, and nodes of every protocol version understand it.
+        // A plain request names no view.
         let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
         let view = request.and_then(|request| request.view());
         let shard = pending.call.shard();
@@ -172,21 +166,9 @@ impl RequestTable {
             replicas.and_then(|all| self.links.much_nearer_replica(leader, all)).or(Some(leader))
         });
 
-        let mut target = self.links.choose(self.now, best, pending.avoid);
+        let target = self.links.choose(self.now, best, pending.avoid);
         if best.is_none() && shard.is_some() {
             self.links.want_another();
-        }
-
-        // If the chosen node is too old for this request, park it and look for a newer node.
-        if let Some(link_id) = target
-            && let Some(node) = self.links[link_id].node
-            && let Some(Err(why)) = request.map(|op| check_protocol(op, node, self.links[link_id].protocol))
-        {
-            let refusal = Refusal::Unavailable { reason: why.to_string() };
-            pending.refusal = Some(Box::new(refusal));
-            pending.avoid = Some(link_id);
-            target = None;
-            self.links.want_all();
         }
 
         pending.state = SendState::Parked;
@@ -200,7 +182,7 @@ impl RequestTable {
     /// Takes the requests for a connection's next frame. From now on they count as sent.
     pub(super) fn take_requests(&mut self, link_id: usize, now: Nanos) -> Outgoing {
         let link = &mut self.links[link_id];
-        let mut out = Outgoing::new(link.protocol);
+        let mut out = Outgoing::default();
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
             // Skip a request that has expired or has been moved since it was queued.
@@ -231,10 +213,7 @@ impl RequestTable {
                 Call::Plain(call) => {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
-                Call::Op(op, _)
-                    if link.protocol.has(Feature::UnlockedGets)
-                        && let Some((get, key)) = UnlockedGet::of(op) =>
-                {
+                Call::Op(op, _) if let Some((get, key)) = UnlockedGet::of(op) => {
                     if out.plain.is_empty() {
                         out.plain.reserve(count, size_of::<u128>() + key.len());
                     }
@@ -242,26 +221,7 @@ impl RequestTable {
                         out.push(Message::of_op(id, origin, remaining_ns, op));
                     }
                 }
-                Call::Op(op, _)
-                    if !link.protocol.has(Feature::ExtendedCoordination)
-                        && op.class() == OpClass::Coordination =>
-                {
-                    if let Some(op) = &op.for_0_3() {
-                        out.push(Message::of_op(id, origin, remaining_ns, op));
-                    }
-                }
-                Call::Op(op, _)
-                    if !link.protocol.has(Feature::AppendRouting)
-                        && let Some(op) = &op.for_0_5() =>
-                {
-                    out.push(Message::of_op(id, origin, remaining_ns, op));
-                }
-                Call::Op(op, _) => match Message::of_op(id, origin, remaining_ns, op) {
-                    Message::Control(message) if !link.protocol.has(Feature::ControlFrames) => {
-                        out.messages.extend(v5::encode(message, origin))
-                    }
-                    message => out.push(message),
-                },
+                Call::Op(op, _) => out.push(Message::of_op(id, origin, remaining_ns, op)),
             }
         }
         out
@@ -286,10 +246,6 @@ impl RequestTable {
                 None => PageState::None,
             };
         }
-        // An older node answers all these lookups with its whole map.
-        if !link.has(Feature::PagedListings) && !lookups.is_empty() {
-            return vec![encode_info(&Info::AskMap { known: self.version })];
-        }
         lookups.into_iter().map(Lookup::encode).collect()
     }
 
@@ -312,8 +268,8 @@ impl RequestTable {
         }
     }
 
-    pub(super) fn up(&mut self, link_id: usize, node: NodeId, protocol: ProtocolVersion) {
-        self.links.up(link_id, node, protocol);
+    pub(super) fn up(&mut self, link_id: usize, node: NodeId) {
+        self.links.up(link_id, node);
         if !self.has_ranges {
             self.links[link_id].page = PageState::Due;
         }
@@ -403,12 +359,6 @@ impl RequestTable {
     }
 
     fn on_message(&mut self, link_id: usize, message: PeerMessage) -> Option<CallResult> {
-        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.class() == OpClass::Meta);
-        if !self.links[link_id].has(Feature::ControlFrames)
-            && let Some(control) = v5::decode(&message, is_meta)
-        {
-            return self.on_control(link_id, control);
-        }
         let PeerMessage::Answer { id, answer } = message else { return None };
         self.on_answer(link_id, id, answer.into())
     }
@@ -443,17 +393,14 @@ impl RequestTable {
     fn on_answer(&mut self, link_id: usize, id: u64, answer: Reply) -> Option<CallResult> {
         let pending =
             self.requests.get_mut(id).filter(|pending| pending.state == SendState::Sent(link_id))?;
-        let answer = match texts::decode_refusal(answer) {
+        let answer = match answer {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
-            Reply::Refused(
-                refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. } | Refusal::Stopped),
-            ) => {
+            Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(link_id);
                 // `NotLeader` is not remembered. If no node finds a leader, the request fails with a timeout.
                 pending.refusal = match refusal {
-                    // `Stopped` would tell the caller that retrying is useless, which is true only for a client
-                    // embedded in the node.
-                    Refusal::Stopped => {
+                    // This text says that retrying is useless, which is true only for a client embedded in the node.
+                    Refusal::Unavailable { reason } if reason == NODE_STOPPED => {
                         Some(Refusal::Unavailable { reason: "the node has shut down".into() }.into())
                     }
                     other => matches!(other, Refusal::Unavailable { .. }).then(|| other.into()),
@@ -482,10 +429,6 @@ impl RequestTable {
             }
             answer => answer,
         };
-        // An older node has no range lookups, so fetch its whole map with the next heartbeat.
-        if let Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
-            self.links[link_id].is_heartbeat_due |= !self.links[link_id].has(Feature::PagedListings);
-        }
         self.end(id, answer)
     }
 
@@ -669,25 +612,6 @@ impl RequestTable {
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
         Ok(done.into_iter().map(|slot| CallResult::Answer(slot, Box::new(Reply::Done))).collect())
-    }
-
-    /// Records the members and the leaders of `map`, as an older node has reported them. A node is trusted most
-    /// about the shards that it leads itself.
-    pub(super) fn learn(&mut self, link_id: usize, info: MapInfo, map: &ShardMap) {
-        self.links[link_id].heartbeat_sent_at = None;
-        let sender = self.links[link_id].node;
-        let leaders = info.leaders.iter().map(|&node| (node > 0).then_some(NodeId(node)));
-        for (descriptor, leader) in map.iter().zip(leaders) {
-            let known = self.leaders.get(descriptor.shard);
-            let is_reachable = self.links.iter().any(|link| link.is_up() && link.node == known);
-            if let Some(leader) = leader
-                && (Some(leader) == sender || !is_reachable || known == sender)
-            {
-                self.leaders.set(descriptor.shard, leader.0);
-            }
-        }
-        let nodes = info.nodes.into_iter().zip(info.addresses).collect();
-        self.on_members(Members { version: 0, nodes, replication: info.replication });
     }
 }
 

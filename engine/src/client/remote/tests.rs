@@ -4,10 +4,9 @@
 use super::*;
 use crate::transport::{self, Hello};
 use crate::{Client, Config, Engine, ScanOptions, WriteBatch, WriteError};
-use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info};
+use floe_core::protocol::codec::FRAME_BYTES_MAX;
 use floe_core::protocol::control::listing::PAGE_BYTES;
 use floe_shard::{Epoch, KEY_BYTES_MAX, NodeId, ShardId};
-use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -158,26 +157,15 @@ fn every_kind_of_call_is_routed_when_the_map_exceeds_a_frame() {
 }
 
 #[test]
-fn older_client_gets_the_whole_map_or_is_told_to_upgrade_if_it_is_too_large() {
-    let connect = |test_node: &TestNode, protocol_max| {
-        let hello = Hello { protocol_max, ..Hello::of_client(0) };
+fn end_without_a_common_protocol_learns_which_to_upgrade() {
+    let test_node = TestNode::new(1, 1);
+    let connect = |protocol_min, protocol_max| {
+        let hello = Hello { protocol_min, protocol_max, ..Hello::of_client(0) };
         transport::connect(test_node.address(), &hello, None).map(drop).map_err(|error| error.to_string())
     };
-    let ask = |test_node: &TestNode, known| {
-        Connector::default().connect_blocking(test_node.address(), HANG_TIMEOUT)?.ask(&Info::AskMap { known })
-    };
-    let fitting = TestNode::new(750, KEY_BYTES_MAX);
-    assert_eq!(connect(&fitting, 5), Ok(()));
-    let Ok(Info::Map(whole)) = ask(&fitting, 0) else { panic!("no map") };
-    let paged = Connector::default().ask_map(fitting.address(), HANG_TIMEOUT).unwrap();
-    assert!((whole.version, whole.shards, whole.addresses) == (paged.version, paged.shards, paged.addresses));
-
-    let large = TestNode::new(800, KEY_BYTES_MAX);
-    for protocol in [1, 5] {
-        assert!(connect(&large, protocol).unwrap_err().ends_with("upgrade the client"));
-    }
-    let kept = ask(&large, whole.version);
-    assert_matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty(), "a client that has a map keeps it");
+    assert_eq!(connect(1, 9), Ok(()));
+    assert!(connect(1, 8).unwrap_err().ends_with("serves clients from release 0.6 on: upgrade the client"));
+    assert!(connect(11, 12).unwrap_err().ends_with("which is too old: upgrade it"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! a node handles itself, and evicting a node through the placement driver on a client's behalf.
 
 use super::error::ForgetError;
-use super::{Gateway, Permit, Sessions};
+use super::{Gateway, Permit};
 use crate::dispatch::change;
 use crate::mailbox::Control;
 use floe_core::placement::recovery::Losses;
@@ -13,7 +13,7 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long to wait for the meta shard to remove an evicted node. It is shorter than the client's timeout.
@@ -27,27 +27,8 @@ impl Gateway {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
         }
-        self.broadcast(|sessions| &sessions.subscribed, || Listing::Members(self.members()).encode());
-        self.announce_map();
-    }
-
-    /// Sends the whole shard map to the clients that do not look up ranges. If it no longer fits in a frame, they
-    /// keep their old map.
-    pub(crate) fn announce_map(&self) {
-        self.broadcast(|sessions| &sessions.mapped, || self.map_frame(0));
-    }
-
-    /// Pushes an unsolicited frame to the selected sessions. The frame is built only if there are any.
-    fn broadcast(
-        &self,
-        recipients: fn(&Sessions) -> &BTreeSet<u64>,
-        frame: impl FnOnce() -> Option<Vec<u8>>,
-    ) {
-        let numbers = recipients(&self.sessions.lock()).clone();
-        if numbers.is_empty() {
-            return;
-        }
-        let Some(frame) = frame() else { return };
+        let numbers = self.sessions.lock().subscribed.clone();
+        let Some(frame) = Listing::Members(self.members()).encode() else { return };
         for session in self.all_sessions().iter().filter(|session| numbers.contains(&session.number)) {
             match session.begin_info_request() {
                 Ok(()) => session.reply(Some(frame.clone())),
@@ -72,12 +53,7 @@ impl Gateway {
             MetaRequest::Report(_) | MetaRequest::Load(_) => {
                 Some(Err(ControlError::Refused("only nodes report".into())))
             }
-            _ => {
-                let locked = cluster_state.locked();
-                let lacks_meta_shard = locked.registry.is_none()
-                    && locked.first_release_nodes().any(|node| locked.connected.contains(&node));
-                lacks_meta_shard.then_some(Err(ControlError::NoMetaShard))
-            }
+            _ => None,
         }
     }
 

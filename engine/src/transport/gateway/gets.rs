@@ -19,7 +19,6 @@ use super::{ClientContext, Gateway};
 use crate::session::hits::Hits;
 use crate::session::{Session, SessionError};
 use bytes::Bytes;
-use floe_core::features::ProtocolVersion;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::views::read_cell::{Open, ReadCells};
 use floe_core::views::unlocked_reads;
@@ -164,7 +163,7 @@ impl ClientContext {
         if all.is_empty() {
             return Ok(());
         }
-        self.gateway.read(&self.session, Gets { left: all.into_iter(), body }, self.protocol, began)
+        self.gateway.read(&self.session, Gets { left: all.into_iter(), body }, began)
     }
 }
 
@@ -174,7 +173,6 @@ impl Gateway {
         self: &Arc<Self>,
         session: &Arc<Session>,
         mut gets: Gets,
-        protocol: ProtocolVersion,
         began: Nanos,
     ) -> Result<(), SessionError> {
         let post = |PlainOp { ticket, deadline, request, unlocked, .. }, key: Bytes| {
@@ -182,7 +180,7 @@ impl Gateway {
                 Some(get) => get.with(key.into()),
                 None => request.with(key).into(),
             };
-            self.post(session, AdmittedRequest { ticket, request, deadline, protocol });
+            self.post(session, AdmittedRequest { ticket, request, deadline });
         };
         loop {
             let hits = gets.read(&self.shared.cells, began + TURN_NS, clock::now, post);
@@ -195,9 +193,7 @@ impl Gateway {
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }
-        self.continue_on_helper(session, move |gateway, session| {
-            gateway.read(session, gets, protocol, clock::now())
-        })
+        self.continue_on_helper(session, move |gateway, session| gateway.read(session, gets, clock::now()))
     }
 
     /// Like [`Gateway::read`], for the gets of snapshots, and the reads of transactions in a control frame.

@@ -1,21 +1,17 @@
-//! Answers clients' lookups of members, ranges, leaders and replica status. Clients of protocol 6 receive the
-//! results in pages (`control/listing.rs`). Older clients receive them whole, provided that they fit in a frame.
+//! Answers clients' lookups of members, ranges, leaders and replica status. The results are sent in pages
+//! (`control/listing.rs`).
 
 use super::{ClientContext, Gateway};
 use crate::dispatch::RequestSink;
 use crate::session::SessionError;
-use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
+use floe_core::protocol::codec::NodeStatus;
 use floe_core::protocol::control::listing::{LEADERS_MAX, Listing, Lookup, Members, PAGE_BYTES, Page};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The message that a client without paged listings gets instead of a node's replicas, if they do not fit in a frame.
-const UPGRADE_FOR_STATUS: &str = "the node has too many replicas for this client to show: upgrade the client";
 /// The bytes that a shard takes in a frame in addition to its descriptor, for a pointer, a length and the leader.
 const ENTRY_BYTES: usize = 16;
-/// The space that a map frame reserves for everything but its shards.
-const MEMBERS_BYTES_MAX: usize = 256 << 10;
 
 impl ClientContext {
     /// Handles a lookup. Anything that is slow or may block runs on a pool thread.
@@ -127,31 +123,6 @@ impl Gateway {
             split: Page { shards: self.fill(&mut room, shards.iter().filter_map(newer)) },
         }
     }
-
-    /// Whether the whole shard map fits in a frame. This stops at the first shard that does not fit.
-    pub(super) fn map_fits_a_frame(&self) -> bool {
-        let take = |room: usize, shard: &Descriptor| room.checked_sub(shard.encode().len() + ENTRY_BYTES);
-        self.routing_table().map().iter().try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take).is_some()
-    }
-
-    /// Builds the reply to [`Info::AskMap`]. If the map no longer fits in a frame, a client that has a `known` map
-    /// keeps it, and this node reroutes its gets and batches. For any other client the result is `None`.
-    pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
-        let map = self.routing_table().map();
-        let Members { nodes, replication, .. } = self.members();
-        let (nodes, addresses) = nodes.into_iter().unzip();
-        let version = MapInfo::version_of(map.iter());
-        let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };
-        if known == version || self.map_fits_a_frame() {
-            if known != version {
-                info.shards = map.iter().map(|shard| shard.encode().to_vec()).collect();
-            }
-            info.leaders = map.iter().map(|shard| self.leader_of(shard.shard)).collect();
-        } else if known == 0 {
-            return None;
-        }
-        encode_info(&Info::Map(info))
-    }
 }
 
 /// Builds the reply to [`Lookup::Status`], with one frame per page.
@@ -177,21 +148,11 @@ fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
     }
 }
 
-/// Builds the reply to [`Info::AskStatus`]. If the replicas do not fit, it contains a single replica whose fault
-/// says so, because clients of all versions display faults.
-pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
-    let first = status
-        .shards
-        .first()
-        .map(|replica| ReplicaStatus { fault: UPGRADE_FOR_STATUS.into(), ..replica.clone() });
-    let short = NodeStatus { shards: Vec::from_iter(first), cores: status.cores.clone(), ..status };
-    encode_info(&Info::Status(status)).or_else(|| encode_info(&Info::Status(short)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::session::frames::{Frame, FrameReader};
+    use floe_core::protocol::codec::ReplicaStatus;
     use floe_core::protocol::control::ControlMessage;
 
     fn frames_in(mut bytes: &[u8]) -> Vec<Frame> {
@@ -203,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_status_is_paged_and_older_client_is_told_to_upgrade() {
+    fn oversized_status_is_paged() {
         let replica = |shard| ReplicaStatus {
             shard,
             fault: "x".repeat(120),
@@ -212,7 +173,6 @@ mod tests {
         };
         let status =
             NodeStatus { node: 7, shards: (1..=100_000).map(replica).collect(), ..Default::default() };
-        assert_eq!(encode_info(&Info::Status(status.clone())), None, "the status must exceed a frame");
         let mut replicas = Vec::new();
         for frame in frames_in(&status_pages(status.clone()).unwrap()) {
             let Frame::Control(message, bytes) = frame else { panic!("no control frame") };
@@ -224,9 +184,5 @@ mod tests {
             assert_eq!((page.node, is_last), (7, replicas.len() == 100_000));
         }
         assert!(replicas == status.shards);
-        let [Frame::Info(Info::Status(short))] = &frames_in(&status_frame(status).unwrap())[..] else {
-            panic!("no status")
-        };
-        assert_eq!((short.node, &short.shards[0].fault[..]), (7, UPGRADE_FOR_STATUS));
     }
 }

@@ -225,7 +225,7 @@ impl Permit {
             | MetaRequest::Plan
             | MetaRequest::Stuck
             | MetaRequest::Ttls => Ok(()),
-            MetaRequest::Split(keys) | MetaRequest::SplitAt(_, keys) => {
+            MetaRequest::SplitAt(_, keys) => {
                 keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))
             }
             MetaRequest::Gossip(..) if self.node().is_some() => Ok(()),
@@ -237,11 +237,12 @@ impl Permit {
             MetaRequest::Gossip(..)
             | MetaRequest::Report(_)
             | MetaRequest::Load(_)
-            | MetaRequest::Ranges(_)
+            | MetaRequest::RetiredRanges
             | MetaRequest::Change(Change::Join(..))
             | MetaRequest::ChangeAt(_, Change::Join(..)) => Err(PermitError::NotANode(self.holder.clone())),
             MetaRequest::Change(_)
             | MetaRequest::ChangeAt(..)
+            | MetaRequest::RetiredSplit
             | MetaRequest::Merge(..)
             | MetaRequest::AutomaticAmong(_)
             | MetaRequest::SetTtl(..)

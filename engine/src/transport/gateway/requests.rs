@@ -4,14 +4,12 @@
 //! A frame's gets are served together (`gets.rs`), and so are its short writes (`writes.rs`). Every other request
 //! is posted individually. Requests that change state reach their core in the order in which they arrived.
 
-use super::{ClientContext, Gateway};
+use super::{ClientContext, Gateway, Permit};
 use crate::dispatch;
 use crate::dispatch::RequestSink;
 use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, SessionError, Ticket};
-use floe_core::compat::v5;
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::{HolderRequest, Op, OpClass, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, UnlockedGet, encode_info};
 use floe_core::protocol::transaction::{NODES_ONLY_REASON, reject_internal_step};
@@ -22,12 +20,11 @@ use floe_core::routing::slot::Slot;
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
-use floe_os::throttled;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Query, Refusal, Rest};
 use floe_shard::transaction::{STEP_VERSION, decode_mutating_batch};
-use floe_shard::{CommandHead, LeaderRequest, Request, ShardId, ViewId};
+use floe_shard::{CommandHead, LeaderRequest, NodeId, Request, ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -40,7 +37,6 @@ pub(super) struct AdmittedRequest {
     pub(super) ticket: Ticket,
     pub(super) request: Op,
     pub(super) deadline: Nanos,
-    pub(super) protocol: ProtocolVersion,
 }
 
 /// A get or a short write that has passed authorization.
@@ -55,7 +51,7 @@ pub(super) struct PlainOp {
 }
 
 /// Whether a get or a write may take the fast path. A step must not, because it needs the checks of
-/// [`ClientContext::admit`] and of the cluster version.
+/// [`ClientContext::admit`].
 fn is_plain(request: PlainRequest, payload: &[u8]) -> bool {
     let is_step = || CommandHead::version_of(payload) >= STEP_VERSION;
     payload.len() <= SHARED_COMMAND_BYTES_MAX && (matches!(request, PlainRequest::Get { .. }) || !is_step())
@@ -88,40 +84,20 @@ impl ClientContext {
         }
     }
 
-    fn on_info_request(&self, mut info_request: Info) -> Result<(), SessionError> {
-        if let Info::AskMap { known } = &mut info_request
-            && !self.protocol.has(Feature::Splits)
-        {
-            // Always send the shards to an older client, which treats their omission as an error if it has received
-            // another map in the meantime.
-            *known = 0;
-        }
+    fn on_info_request(&self, request: Info) -> Result<(), SessionError> {
+        let Info::ForgetStore { node } = request else { return Err(SessionError::NodeMessage) };
         self.session.begin_info_request()?;
-        if let (Info::ForgetStore { .. }, Some(permit)) = (&info_request, &self.permit)
-            && let Err(error) = permit.check_admin()
-        {
+        if let Some(Err(error)) = self.permit.as_ref().map(Permit::check_admin) {
             self.session.reply(encode_info(&Info::Forgotten { refusal: error.to_string() }));
             return Ok(());
         }
-        // Clients use the map as a liveness check, so it must not queue behind requests that wait for a core.
-        let is_quick = matches!(info_request, Info::AskMap { .. });
-        let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.status_threads };
         let gateway = Arc::clone(&self.gateway);
         let session = Arc::clone(&self.session);
-        pool.run(move || match gateway.reply_to(info_request) {
-            Ok(reply) => {
-                session.reply(reply);
-                let mut sessions = gateway.sessions.lock();
-                if is_quick && sessions.full.contains_key(&session.number) {
-                    sessions.mapped.insert(session.number);
-                }
-            }
-            Err(why) => {
-                throttled!(WARN, "connection closed", reason = %why);
-                session.close();
-            }
-        })
-        .map_err(SessionError::NoThread)
+        let forget = move || {
+            let refusal = gateway.forget_store(NodeId(node)).err().map_or_default(|error| error.to_string());
+            session.reply(encode_info(&Info::Forgotten { refusal }));
+        };
+        self.gateway.status_threads.run(forget).map_err(SessionError::NoThread)
     }
 
     fn on_batch(&mut self, batch: ClientBatch, began: Nanos) -> Result<(), SessionError> {
@@ -182,7 +158,13 @@ impl ClientContext {
             if !matches!(request, Request::Read { .. }) {
                 self.post_writes(&mut writes, &body, now);
             }
-            self.on_request(id, request, deadline_of(remaining_ns), &mut snapshot_gets);
+            match self.admit_or_reject(id, request.into(), deadline_of(remaining_ns)) {
+                Some(admitted) if admitted.request.as_snapshot_get().is_some() => {
+                    snapshot_gets.push(admitted)
+                }
+                Some(admitted) => self.gateway.post(&self.session, admitted),
+                None => {}
+            }
         }
 
         self.post_writes(&mut writes, &body, now);
@@ -194,35 +176,6 @@ impl ClientContext {
     pub(super) fn admit_or_reject(&mut self, id: u64, op: Op, deadline: Nanos) -> Option<AdmittedRequest> {
         let class = op.class();
         self.admit(id, op, deadline).map_err(|refusal| self.session.refuse(id, class, refusal)).ok()
-    }
-
-    /// Handles one request of a batch frame. Older clients also send their control requests this way. A snapshot's
-    /// get is only admitted, and added to `snapshot_gets`.
-    fn on_request(
-        &mut self,
-        id: u64,
-        request: Request,
-        deadline: Nanos,
-        snapshot_gets: &mut Vec<AdmittedRequest>,
-    ) {
-        let Some(control) = v5::decode_request(&request) else {
-            match self.admit_or_reject(id, request.into(), deadline) {
-                Some(admitted) if admitted.request.as_snapshot_get().is_some() => {
-                    snapshot_gets.push(admitted)
-                }
-                Some(admitted) => self.gateway.post(&self.session, admitted),
-                None => {}
-            }
-            return;
-        };
-        let session = Arc::clone(&self.session);
-        match (session.begin_control(id, request.size()), control) {
-            (Err(refusal), _) => session.refuse(id, OpClass::Shard, refusal),
-            (Ok(ticket), Err(error)) => session.finish(ticket, v5::encode_reply(Err(error)).into()),
-            (Ok(ticket), Ok(control)) => self.serve(control, deadline, move |reply| {
-                session.finish(ticket, v5::encode_reply(reply).into())
-            }),
-        }
     }
 
     /// Rejects a plain request that the client is not allowed to make.
@@ -270,7 +223,7 @@ impl ClientContext {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
         let ticket = self.session.begin(id, &request)?;
-        Ok(AdmittedRequest { ticket, request, deadline, protocol: self.protocol })
+        Ok(AdmittedRequest { ticket, request, deadline })
     }
 }
 
@@ -284,28 +237,10 @@ impl RequestSink for Gateway {
     }
 }
 
-/// Translates a routing error that this node could not resolve into a reply that the client's release understands.
+/// Translates a routing error that this node could not resolve into a reply that the client can follow.
 /// Other replies pass through unchanged.
-pub(super) fn translate_routing_error(
-    answer: Reply,
-    protocol: ProtocolVersion,
-    gateway: &Weak<Gateway>,
-) -> Reply {
-    const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, \
-                           or use a release with protocol 4";
-    const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, \
-                          or use a release with protocol 6";
-    let registry = || gateway.upgrade()?.shared.cluster_state.registry();
-    let has_merges = || registry().is_some_and(|registry| registry.has_merges);
+pub(super) fn translate_routing_error(answer: Reply, gateway: &Weak<Gateway>) -> Reply {
     Reply::Refused(match answer {
-        Reply::Refused(
-            Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. } | Refusal::SpansShards { .. },
-        ) if !protocol.has(Feature::Merges) && has_merges() => Refusal::BadCommand { reason: MERGED.into() },
-        Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. })
-            if !protocol.has(Feature::Splits) =>
-        {
-            Refusal::BadCommand { reason: UPGRADE.into() }
-        }
         // The client finds the boundary itself once it has a descriptor that ends there.
         Reply::Refused(Refusal::SpansShards { boundary }) => {
             let lower = gateway
@@ -336,7 +271,7 @@ impl Gateway {
     pub(super) fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        AdmittedRequest { ticket, request, deadline, protocol }: AdmittedRequest,
+        AdmittedRequest { ticket, request, deadline }: AdmittedRequest,
     ) {
         let requester = Arc::clone(session);
         let gateway = Arc::downgrade(self);
@@ -349,7 +284,7 @@ impl Gateway {
         };
 
         let done = move |answer| {
-            let answer = translate_routing_error(answer, protocol, &gateway);
+            let answer = translate_routing_error(answer, &gateway);
             let Some(range_epoch) = read_at else { return requester.finish(ticket, answer) };
             let new_view = match answer {
                 Reply::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),

@@ -7,7 +7,6 @@ use crate::mailbox::writes::{WRITES_MAX, Writes};
 use crate::mailbox::{Recipient, Rerouter};
 use crate::node_handle::PARK_NS;
 use crate::session::{Session, Ticket};
-use floe_core::features::ProtocolVersion;
 use floe_core::op::Reply;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
@@ -18,15 +17,11 @@ struct Tickets {
     tickets: Vec<Ticket>,
     session: Arc<Session>,
     gateway: Weak<Gateway>,
-    protocol: ProtocolVersion,
 }
 
 impl Recipient for Tickets {
     fn receive(&self, place: u32, answer: Reply) {
-        self.session.finish(
-            self.tickets[place as usize],
-            translate_routing_error(answer, self.protocol, &self.gateway),
-        );
+        self.session.finish(self.tickets[place as usize], translate_routing_error(answer, &self.gateway));
     }
 
     /// Reroutes a batch here. A custom state machine's command is returned to the client, which alone knows its
@@ -57,7 +52,6 @@ impl ClientContext {
             tickets: all.iter().map(|write| write.ticket).collect(),
             session: Arc::clone(&self.session),
             gateway: Arc::downgrade(&self.gateway),
-            protocol: self.protocol,
         });
 
         let mut place = 0;

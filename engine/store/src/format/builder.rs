@@ -11,7 +11,7 @@
 //! time of a random fill.
 
 use super::block::{self, BlockCompression, BlockEntries, BlockKind, Compressor, HEADER_BYTES};
-use super::filter::{self, FilterLayout};
+use super::filter;
 use super::metadata::{Metadata, Size, TableSummary};
 use super::prefixes::Prefixes;
 use super::rows::RowsBuilder;
@@ -61,17 +61,12 @@ impl EncodedPartitions {
     }
 }
 
-/// The features that an SSTable may use.
+/// The settings with which an SSTable is written.
 #[derive(Clone, Copy)]
 pub(crate) struct TableFormat {
     pub(crate) compresses: bool,
-    pub(crate) layout: FilterLayout,
-    /// Whether the index may have separators and long rows.
-    pub(crate) has_compact_index: bool,
     /// How many bytes at the end of a key are not part of its prefix, or 0 for a filter without prefixes.
     pub(crate) key_version_bytes: usize,
-    /// Whether a prefix filter may have a marker.
-    pub(crate) has_prefix_markers: bool,
 }
 
 #[derive(Default)]
@@ -158,7 +153,6 @@ impl TableBuilder {
         self.size.deleted += u64::from(value.is_none());
 
         if is_long
-            && self.format.has_compact_index
             && value_len >= ROWS_PER_INDEX_KEY * key.len()
             && let Some(version) = value.and_then(|parts| parts[0].first_chunk())
         {
@@ -179,9 +173,6 @@ impl TableBuilder {
     fn maybe_end_block(&mut self, last: &[u8], next: &[u8], is_next_long: bool) {
         if self.open_blocks.rows.entries.count == 0 {
             return;
-        }
-        if !self.format.has_compact_index {
-            return self.end_block(last, None);
         }
         let separator = separator(last, next);
         debug_assert!(last <= separator && separator < next, "{separator:?} does not separate its blocks");
@@ -233,8 +224,8 @@ impl TableBuilder {
 
     fn end_filter(&mut self, last: &[u8]) {
         let OpenBlocks { hashes, prefixes, .. } = &mut self.open_blocks;
-        let rule = prefixes.finish(hashes, self.format.has_prefix_markers);
-        self.filter.add(BlockKind::Filter, &self.format.layout.encode(hashes, &rule), last);
+        let rule = prefixes.finish(hashes);
+        self.filter.add(BlockKind::Filter, &filter::encode(hashes, &rule), last);
         hashes.clear();
     }
 

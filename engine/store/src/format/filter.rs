@@ -27,8 +27,8 @@ pub(super) const KEYS_MAX: usize = 3276;
 
 /// How the bits of one key are distributed.
 #[derive(Clone, Copy)]
-pub(crate) enum FilterLayout {
-    /// Across the whole partition, as releases up to 0.3.0 require.
+enum FilterLayout {
+    /// Across the whole partition. Only old SSTables have this layout.
     Spread = 0,
     /// Within one CPU cache line (a blocked Bloom filter).
     OneLine = 2,
@@ -59,34 +59,35 @@ impl FilterLayout {
             }
         }
     }
+}
 
-    pub(super) fn encode(self, hashes: &[u64], prefixes: &PrefixRule) -> Vec<u8> {
-        debug_assert!(
-            prefixes.lens.is_sorted() && prefixes.lens.len() <= u8::MAX.into(),
-            "invalid prefix lengths {:?}",
-            prefixes.lens
-        );
-        let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
-        let marker_flag = if prefixes.marker.is_some() { HAS_MARKER } else { 0 };
-        let kind = [self as u8 | marker_flag, prefixes.lens.len() as u8];
-        let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
-        for &len in &prefixes.lens {
-            out.put_u16_le(len);
-        }
-        if let Some(Marker { byte, distance }) = prefixes.marker {
-            out.extend([byte, distance]);
-        }
-        let start = out.len();
-        out.put_bytes(0, bits as usize / 8);
-        let mut set = |byte: usize, mask| {
-            out[start + byte] |= mask;
-            true
-        };
-        for &hash in hashes {
-            self.all_bits(hash, bits, PROBES, &mut set);
-        }
-        out
+/// Encodes a partition with these keys and prefixes.
+pub(super) fn encode(hashes: &[u64], prefixes: &PrefixRule) -> Vec<u8> {
+    debug_assert!(
+        prefixes.lens.is_sorted() && prefixes.lens.len() <= u8::MAX.into(),
+        "invalid prefix lengths {:?}",
+        prefixes.lens
+    );
+    let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
+    let marker_flag = if prefixes.marker.is_some() { HAS_MARKER } else { 0 };
+    let kind = [FilterLayout::OneLine as u8 | marker_flag, prefixes.lens.len() as u8];
+    let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
+    for &len in &prefixes.lens {
+        out.put_u16_le(len);
     }
+    if let Some(Marker { byte, distance }) = prefixes.marker {
+        out.extend([byte, distance]);
+    }
+    let start = out.len();
+    out.put_bytes(0, bits as usize / 8);
+    let mut set = |byte: usize, mask| {
+        out[start + byte] |= mask;
+        true
+    };
+    for &hash in hashes {
+        FilterLayout::OneLine.all_bits(hash, bits, PROBES, &mut set);
+    }
+    out
 }
 
 #[repr(align(64))]

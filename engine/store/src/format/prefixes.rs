@@ -100,7 +100,7 @@ impl Prefixes {
     }
 
     /// Chooses the rule and returns it. Adds the hashes of its prefixes to `hashes`, and forgets the keys.
-    pub(super) fn finish(&mut self, hashes: &mut Vec<u64>, may_use_marker: bool) -> PrefixRule {
+    pub(super) fn finish(&mut self, hashes: &mut Vec<u64>) -> PrefixRule {
         let mut lens = Vec::from_iter(self.keys.iter().map(|key| key.name_len).filter(|len| *len > 0));
         lens.sort_unstable();
         // The shortest length serves every scan, and the others spread evenly over the keys.
@@ -111,7 +111,7 @@ impl Prefixes {
         lens.truncate(u8::MAX.into());
 
         // A marker helps only if the quantiles leave some lengths out, and it must not select too many prefixes.
-        let marker = if may_use_marker && lens != quantiles { self.find_marker() } else { None };
+        let marker = if lens != quantiles { self.find_marker() } else { None };
         let with_marker =
             marker.map(|marker| self.hash_prefixes(PrefixRule { lens: lens.into(), marker: Some(marker) }));
         let (rule, prefixes) = match with_marker {

@@ -2,6 +2,7 @@
 //! conversion of a table list. The tests check what each leaves on disk.
 
 mod shapes;
+mod upgrade;
 
 use super::file_calls::{Call, watch};
 use super::power::Durable;
@@ -13,17 +14,6 @@ use std::{fs, io};
 
 /// The number of flushes before the operation under test. One more makes a compaction due.
 const FLUSHES: u64 = 4;
-
-/// The format of a tree's table list.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Format {
-    Legacy,
-    /// The operation under test is the first after the upgrade, so it converts the list.
-    Converted,
-    Current,
-}
-
-const FORMATS: [Format; 3] = [Format::Legacy, Format::Converted, Format::Current];
 
 /// A store that has been flushed several times, and the rows that it held at each flush.
 struct FlushedStore {
@@ -42,11 +32,8 @@ fn cold_stores(dir: &Path) -> Arc<Stores> {
 }
 
 impl FlushedStore {
-    fn new(dir: &Path, format: Format, prepare: fn(&mut Self)) -> Self {
+    fn new(dir: &Path, prepare: fn(&mut Self)) -> Self {
         let stores = cold_stores(dir);
-        if format == Format::Current {
-            stores.finish_upgrade();
-        }
         let store = LsmStore::new(shard(), &stores);
         let mut flushed = Self { store, stores, rows: BTreeMap::new(), snapshot: Bytes::new() };
         for index in 1..=FLUSHES {
@@ -54,9 +41,6 @@ impl FlushedStore {
             flushed.flush(index).unwrap();
         }
         prepare(&mut flushed);
-        if format == Format::Converted {
-            flushed.stores.finish_upgrade();
-        }
         flushed
     }
 
@@ -129,19 +113,17 @@ type Operation = fn(&mut FlushedStore) -> Result<(), String>;
 
 /// Fails each file call of `step` in turn. After each failure, it retries the step and simulates a crash at each call.
 fn fail_and_kill(prepare: fn(&mut FlushedStore), step: Operation) {
-    for format in FORMATS {
-        let mut call = 1;
-        while fail_at(call, format, prepare, step).is_some() {
-            call += 1;
-        }
+    let mut call = 1;
+    while fail_at(call, prepare, step).is_some() {
+        call += 1;
     }
 }
 
 /// Tests a failure of the file call with number `fails_at`. Returns `None` if the step makes fewer calls.
-fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut FlushedStore), step: Operation) -> Option<()> {
+fn fail_at(fails_at: u64, prepare: fn(&mut FlushedStore), step: Operation) -> Option<()> {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let node = dir.path().join("node");
-    let mut flushed = FlushedStore::new(&node, format, prepare);
+    let mut flushed = FlushedStore::new(&node, prepare);
     let view = flushed.store.view().unwrap();
     let mut calls = 0;
     let mut has_tables = false;
@@ -159,10 +141,9 @@ fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut FlushedStore), step: 
         (calls == fails_at).then_some(libc::EIO)
     };
     let outcome = watch(|| step(&mut flushed), fail)?;
-    let when = format!("{format:?}, after an error at call {fails_at}");
+    let when = format!("after an error at call {fails_at}");
     if calls < fails_at {
         assert!(has_tables && outcome.is_ok(), "{calls} calls, then {outcome:?}");
-        assert_eq!(node.join("store/t1/current").exists(), format == Format::Legacy);
         return None;
     }
     assert_eq!(all_rows(&*view), rows, "a view {when}");
@@ -241,61 +222,57 @@ fn sliced_compaction_survives_crash_at_any_file_call() {
             flushed.flush(index).unwrap();
         }
     };
-    for format in FORMATS {
-        let dir = tempfile::tempdir().unwrap();
-        let node = dir.path().join("node");
-        let mut flushed = FlushedStore::new(&node, format, prepare);
-        flushed.survive_crashes(
-            &node,
-            synced(&node),
-            |flushed| flushed.store.try_compact().map(drop),
-            "in slices",
-        );
-        assert!(!flushed.store.compact_now() && flushed.store.table_runs() == 1);
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = dir.path().join("node");
+    let mut flushed = FlushedStore::new(&node, prepare);
+    flushed.survive_crashes(
+        &node,
+        synced(&node),
+        |flushed| flushed.store.try_compact().map(drop),
+        "in slices",
+    );
+    assert!(!flushed.store.compact_now() && flushed.store.table_runs() == 1);
 }
 
 /// Splits a store, flushes both halves and compacts the parent. At each file call, the parent must be recoverable after
 /// a crash, and so must the child once its snapshot has been saved.
 #[test]
 fn both_halves_of_split_survive_crash_at_any_file_call() {
-    for format in FORMATS {
-        let dir = tempfile::tempdir().unwrap();
-        let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
-        let FlushedStore { mut store, snapshot, mut rows, stores } =
-            FlushedStore::new(&node, format, |flushed| flushed.write(FLUSHES + 1));
-        stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
-        let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
-        left.descriptor.range.end = "k3".into();
-        right.descriptor.range.start = "k3".into();
-        let of_child = BTreeMap::from([(FLUSHES + 1, rows.get_mut(&(FLUSHES + 1)).unwrap().split_off(3))]);
-        let child_snapshot = std::sync::OnceLock::new();
-        let mut durable = synced(&node);
-        let split = || {
-            let mut child = store.split(shard(), &right.descriptor.range).unwrap();
-            store.shrink(&left.descriptor.range);
-            child_snapshot.get_or_init(|| saved(child.flush(&right).unwrap()));
-            saved(store.flush(&left).unwrap());
-            assert!(store.compact_now());
-        };
-        let crash = |call: &Call| {
-            for (snapshot, rows) in
-                child_snapshot.get().zip(Some(&of_child)).into_iter().chain([(&snapshot, &rows)])
-            {
-                if call.is_change {
-                    copy(&node, &image)
-                } else {
-                    durable.copy(&node, &image)
-                }
-                check_restart(&image, snapshot, rows, &format!("{format:?}, at call {}", call.number));
+    let dir = tempfile::tempdir().unwrap();
+    let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
+    let FlushedStore { mut store, snapshot, mut rows, stores } =
+        FlushedStore::new(&node, |flushed| flushed.write(FLUSHES + 1));
+    stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
+    let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
+    left.descriptor.range.end = "k3".into();
+    right.descriptor.range.start = "k3".into();
+    let of_child = BTreeMap::from([(FLUSHES + 1, rows.get_mut(&(FLUSHES + 1)).unwrap().split_off(3))]);
+    let child_snapshot = std::sync::OnceLock::new();
+    let mut durable = synced(&node);
+    let split = || {
+        let mut child = store.split(shard(), &right.descriptor.range).unwrap();
+        store.shrink(&left.descriptor.range);
+        child_snapshot.get_or_init(|| saved(child.flush(&right).unwrap()));
+        saved(store.flush(&left).unwrap());
+        assert!(store.compact_now());
+    };
+    let crash = |call: &Call| {
+        for (snapshot, rows) in
+            child_snapshot.get().zip(Some(&of_child)).into_iter().chain([(&snapshot, &rows)])
+        {
+            if call.is_change {
+                copy(&node, &image)
+            } else {
+                durable.copy(&node, &image)
             }
-            if let Some(path) = &call.synced {
-                durable.sync(path);
-            }
-            None
-        };
-        watch(split, crash);
-    }
+            check_restart(&image, snapshot, rows, &format!("at call {}", call.number));
+        }
+        if let Some(path) = &call.synced {
+            durable.sync(path);
+        }
+        None
+    };
+    watch(split, crash);
 }
 
 #[test]
@@ -320,47 +297,10 @@ fn rewrite_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
     });
 }
 
-/// Runs a flush in which the call right after the rename of `current` fails, as does every later call that `fails`
-/// selects. Then flushes again, with a simulated crash at each call.
-fn fail_after_rename(fails: fn(&Call) -> bool) {
-    let dir = tempfile::tempdir().unwrap();
-    let node = dir.path().join("node");
-    let mut flushed = FlushedStore::new(&node, Format::Legacy, |flushed| flushed.write(FLUSHES + 1));
-    let list = current(&node);
-    let mut calls_since_rename = None;
-    let fail = |call: &Call| {
-        calls_since_rename = calls_since_rename.map(|calls: u64| calls + 1).or(call.is_rename.then_some(0));
-        (calls_since_rename == Some(1) || calls_since_rename > Some(1) && fails(call)).then_some(libc::ENOSPC)
-    };
-    let step: Operation = |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string());
-    let Some(outcome) = watch(|| step(&mut flushed), fail) else { return };
-    assert!(outcome.is_err(), "{calls_since_rename:?}");
-    assert_ne!(current(&node), list);
-    assert!(node.join(format!("store/t1/v{list}")).exists(), "a power cut may undo the rename");
-    flushed.survive_crashes(&node, synced(&node), step, "after an error that followed the rename");
-    assert_eq!(files(&node), listed(&node));
-}
-
-/// Returns the number of the table list that `current` points to, which a restart after a kill would use.
-fn current(node: &Path) -> u64 {
-    let current = fs::read(node.join("store/t1/current")).unwrap();
-    u64::from_le_bytes(*current.first_chunk().unwrap())
-}
-
-#[test]
-fn legacy_list_in_doubt_survives_failure_of_all_calls_after_rename() {
-    fail_after_rename(|_| true);
-}
-
-#[test]
-fn legacy_list_in_doubt_survives_failure_to_create_files() {
-    fail_after_rename(|call| call.creates);
-}
-
 #[test]
 fn compaction_does_not_start_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), |_| ());
     flushed.write(FLUSHES + 1);
     flushed.flush(FLUSHES + 1).unwrap();
     // Pretend that the unflushed memtables need all the free disk space.
@@ -377,7 +317,7 @@ fn compaction_does_not_start_without_disk_space() {
 #[test]
 fn rewrite_is_blocked_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
     let mut charge = BufferCharge::new(flushed.stores.write_buffer());
@@ -390,7 +330,7 @@ fn rewrite_is_blocked_without_disk_space() {
 #[test]
 fn failed_rewrite_yields_one_step_to_smaller_compactions() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
     let fail = |call: &Call| call.creates.then_some(libc::EIO);

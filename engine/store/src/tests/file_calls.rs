@@ -48,12 +48,6 @@ const OPENS: &[libc::c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_open,
 ];
-const RENAMES: &[libc::c_long] = &[
-    libc::SYS_renameat,
-    libc::SYS_renameat2,
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_rename,
-];
 const READS_AND_SYNCS: &[libc::c_long] = &[
     libc::SYS_read,
     libc::SYS_pread64,
@@ -69,7 +63,6 @@ pub(super) struct Call {
     pub(super) number: u64,
     /// Whether the call can change what a kill leaves behind. A sync cannot, because the page cache survives a kill.
     pub(super) is_change: bool,
-    pub(super) is_rename: bool,
     pub(super) is_sync: bool,
     pub(super) is_read: bool,
     /// The file or directory that it makes durable.
@@ -90,7 +83,7 @@ impl Call {
         let synced =
             is_durable.then(|| std::fs::read_link(format!("/proc/self/fd/{}", data.args[0])).unwrap());
         let is_read = [libc::SYS_read, libc::SYS_pread64].contains(&call);
-        Self { number, is_change, is_sync, is_read, synced, is_rename: RENAMES.contains(&call), creates }
+        Self { number, is_change, is_sync, is_read, synced, creates }
     }
 }
 

@@ -7,8 +7,7 @@ use super::*;
 #[test]
 fn shard_merge_resurrects_no_row_and_survives_compaction_and_restart() {
     let dir = tempfile::tempdir().unwrap();
-    // Only the table list format of earlier releases does not record that a split has cut its SSTables.
-    let (stores, _background) = stores_before_the_upgrade(dir.path());
+    let (stores, _background) = stores(dir.path());
     let [mut left, mut right] = [(); 2].map(|()| LsmStore::new(shard(), &stores));
     let flush = |store: &mut LsmStore, index, end: &'static str| {
         let mut head = head(index);

@@ -4,7 +4,6 @@ use super::super::memtable::WriteBuffer;
 use super::super::tree::{CompactionStep, Cursor, ReadTier, Tables, Tree, TreeResources};
 use super::*;
 use crate::tree::ReadOptions;
-use lsm_tree::AnyTree;
 use std::ops::Range;
 
 fn resources(cache_bytes: u64) -> TreeResources {
@@ -20,17 +19,6 @@ fn ingest(tree: &Tree, numbers: Range<u64>, value_bytes: usize) {
     let mut numbers = numbers.step_by(2);
     let value = vec![7; value_bytes];
     tree.ingest(|rows| numbers.try_for_each(|number| rows.put(&key(number), 1, &value)), None).unwrap();
-}
-
-/// Creates a tree as [`ingest`] did up to release 0.2.0 (64bff7d), with a filter and an index of one block each.
-fn create_legacy_tree(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
-    let tree: AnyTree = lsm_tree::Config::new(dir, Default::default(), Default::default()).open().unwrap();
-    let mut rows = tree.ingestion().unwrap();
-    let value = [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat();
-    for number in numbers.step_by(2) {
-        rows.write(key(number), &value[..]).unwrap();
-    }
-    rows.finish().unwrap();
 }
 
 /// Returns how much a counter in `/proc/thread-self/io` increases during `work`.
@@ -92,26 +80,6 @@ fn get_reads_few_blocks_when_filter_and_index_exceed_cache() {
 }
 
 #[test]
-fn legacy_table_is_readable_and_gets_partitioned_by_compaction() {
-    const END: u64 = 100_000;
-    let dir = tempfile::tempdir().unwrap();
-    let shared = resources(32 << 10);
-    create_legacy_tree(dir.path(), 0..END, 100);
-    let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
-    while tree.compact().unwrap() == CompactionStep::Done {}
-    drop(tree);
-    let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
-    ingest(&tree, 0..100, 100);
-    let before = bytes_read_per_get(&tree.tables(), END);
-    for _ in 0..2 {
-        ingest(&tree, 0..END / 3, 100);
-    }
-    while tree.compact().unwrap() == CompactionStep::Done {}
-    let after = bytes_read_per_get(&tree.tables(), END);
-    assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
-}
-
-#[test]
 fn cached_filter_partition_rules_out_only_absent_keys() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
@@ -167,7 +135,8 @@ fn opening_a_table_reads_neither_its_index_nor_its_filter() {
     let path = dir.path().join("tree");
     ingest(&Tree::create(&data_path(&path), &shared).unwrap(), 0..4000, 5000);
     let bytes = counted("rchar", || drop(Tree::open(&data_path(&path), &shared).unwrap()));
-    assert!(bytes < 2500, "{bytes} bytes");
+    // The two copies of the table list take a page each.
+    assert!(bytes < 2 * 4096 + 2500, "{bytes} bytes");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Compares a tree of many SSTables with a model, and with the lsm-tree crate, which releases up to 0.3.0 read it with.
+//! Compares a tree of many SSTables with a model.
 
 use super::file_calls::{Call, watch};
 use super::*;
@@ -6,7 +6,6 @@ use crate::flush::FlushWriter;
 use crate::memtable::WriteBuffer;
 use crate::tree::{CompactionStep, FlushRecord, ReadOptions, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
-use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -100,26 +99,8 @@ fn compare(tables: &Tables, model: &Model, random: &mut Random) {
     }
 }
 
-/// Reads and compacts the tree as release 0.3.0 does.
-fn visit_by_lsm_tree(dir: &Path, model: &Model) {
-    let next = SequenceNumberCounter::default();
-    let newest = u64::MAX >> 1;
-    let tree = lsm_tree::Config::new(dir, next.clone(), Default::default()).open().unwrap();
-    next.fetch_max(tree.get_highest_persisted_seqno().unwrap() + 1);
-    let rows = tree.range(..key(KEYS), newest, None).map(|row| row.into_inner().unwrap());
-    assert!(rows.map(|(key, value)| (key.to_vec(), value.to_vec())).eq(model.clone()));
-    for (key, value) in model.iter() {
-        assert_eq!(*tree.get(key, newest).unwrap().unwrap(), **value);
-    }
-    let leveled =
-        lsm_tree::compaction::Leveled::default().with_l0_threshold(2).with_table_target_size(8 << 10);
-    for _ in 0..3 {
-        tree.compact(Arc::new(leveled.clone()), newest).unwrap();
-    }
-}
-
 /// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight passes
-/// the tree is reopened. Until the format is upgraded, lsm-tree also reads and compacts it at that point.
+/// the tree is reopened.
 #[test]
 fn tree_matches_model_during_concurrent_compactions_and_flushes() {
     for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
@@ -130,9 +111,6 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
         let mut random = Random::new(seed);
         let mut tree = Tree::create(&data_path(&path), &shared).unwrap();
         for pass in 0..24 {
-            if pass > 8 * (seed % 3) {
-                shared.limiter.upgrade_to(Formats::CompressionAndCuts);
-            }
             std::thread::scope(|scope| {
                 let compactors = [(); 2]
                     .map(|()| scope.spawn(|| while tree.compact().unwrap() == CompactionStep::Done {}));
@@ -149,9 +127,6 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
                 assert_eq!(tables_of_tree(&path).unwrap().len(), files, "seed {seed}");
-                if !shared.limiter.may_write(Formats::CompressionAndCuts) {
-                    visit_by_lsm_tree(&path, &model);
-                }
                 tree = Tree::open(&data_path(&path), &shared).unwrap();
                 assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * pass + 3, "seed {seed}");
             }
@@ -172,12 +147,12 @@ fn ascending_keys_are_written_once_and_range_delete_drops_whole_tables() {
     assert!(compacted < ingested / 20 && tree.tables().runs() < 5, "{compacted} of {ingested} bytes");
     FlushWriter::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
     let tables = tree.tables();
-    assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (20, 780));
-    assert!(tables.size.bytes < ingested / 8);
+    assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (0, 780));
+    assert!(tables.size.disk_bytes < ingested / 8, "{} of {ingested} bytes", tables.size.disk_bytes);
 }
 
 #[test]
-fn table_is_compressed_only_if_upgraded_enabled_and_compressible() {
+fn table_is_compressed_only_if_enabled_and_compressible() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
     let mut random = Random::new(1);
@@ -188,8 +163,6 @@ fn table_is_compressed_only_if_upgraded_enabled_and_compressible() {
         });
         tree.tables().size.disk_bytes != tree.tables().size.bytes
     };
-    assert!(!is_compressed("before the upgrade", 2));
-    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     assert!(is_compressed("half", 2) && !is_compressed("noise", 1));
     shared.limiter.tune(u64::MAX, Compaction { compression: Compression::None, ..Compaction::default() });
     assert!(!is_compressed("turned off", 2));
@@ -247,7 +220,6 @@ fn overwritten_rows_are_sampled_after_delay_even_in_previously_idle_tree() {
 fn requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, Vec::new);
     assert_eq!(tree.rewrite_up_to(1), Ok(false));
@@ -263,11 +235,11 @@ fn requested_rewrite_runs_only_once() {
 }
 
 /// Just as a compaction creates its first SSTable, a flush either deletes part of the range or widens it. The
-/// compaction's result must respect that change.
+/// compaction's result must respect that change, and must not bring back the rows that were cut off before.
 #[test]
 fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
     let keep_to = |tree: &Tree, end| FlushWriter::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
-    for (is_widened, rows) in [(false, 100), (true, 300)] {
+    for (is_widened, rows) in [(false, 100), (true, 200)] {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources(1 << 20);
         let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -296,7 +268,6 @@ fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
 fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();

@@ -10,8 +10,8 @@ fn key(row: u64) -> String {
 }
 
 /// Writes three runs: "old" for all rows, "new" for all rows, and "newest" for every tenth. Returns the snapshot.
-fn three_runs(dir: &Path, is_upgraded: bool) -> Bytes {
-    let (stores, _) = if is_upgraded { stores(dir) } else { stores_before_the_upgrade(dir) };
+fn three_runs(dir: &Path) -> Bytes {
+    let (stores, _) = stores(dir);
     let mut store = LsmStore::new(shard(), &stores);
     let mut snapshot = Bytes::new();
     for (index, value, step) in [(1, "old", 1), (2, "new", 1), (3, "newest", 10)] {
@@ -45,21 +45,16 @@ fn salvage_and_check(dir: &Path, snapshot: &Bytes) -> usize {
 #[test]
 fn salvage_loses_only_reported_ranges_wherever_table_is_corrupt() {
     let mut losses = std::collections::BTreeSet::new();
-    for is_upgraded in [true, false] {
-        // The rows come first in a table. Its index, filter and metadata follow.
-        for from_end in [1, 300, 700, 1000, 1400, 4000, 8000, usize::MAX] {
-            let dir = tempfile::tempdir().unwrap();
-            let snapshot = three_runs(dir.path(), is_upgraded);
-            let table = dir.path().join(if is_upgraded { "store/t1/tables/1" } else { "store/t1/tables/2" });
-            let mut bytes = fs::read(&table).unwrap();
-            let at = bytes.len().saturating_sub(from_end);
-            bytes[at] ^= 1;
-            fs::write(&table, bytes).unwrap();
-            // If a table's metadata is corrupt, the table list of earlier releases cannot supply its key range.
-            if is_upgraded || from_end >= 4000 {
-                losses.insert(salvage_and_check(dir.path(), &snapshot));
-            }
-        }
+    // The rows come first in a table. Its index, filter and metadata follow.
+    for from_end in [1, 300, 700, 1000, 1400, 4000, 8000, usize::MAX] {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot = three_runs(dir.path());
+        let table = dir.path().join("store/t1/tables/1");
+        let mut bytes = fs::read(&table).unwrap();
+        let at = bytes.len().saturating_sub(from_end);
+        bytes[at] ^= 1;
+        fs::write(&table, bytes).unwrap();
+        losses.insert(salvage_and_check(dir.path(), &snapshot));
     }
     assert!(losses.iter().any(|lost| (1..100).contains(lost)), "one block costs few rows: {losses:?}");
 }
@@ -67,7 +62,7 @@ fn salvage_loses_only_reported_ranges_wherever_table_is_corrupt() {
 #[test]
 fn salvage_of_missing_table_loses_its_key_range() {
     let dir = tempfile::tempdir().unwrap();
-    let snapshot = three_runs(dir.path(), true);
+    let snapshot = three_runs(dir.path());
     fs::remove_file(dir.path().join("store/t1/tables/1")).unwrap();
     assert_eq!(salvage_and_check(dir.path(), &snapshot), 540);
 }
@@ -75,7 +70,7 @@ fn salvage_of_missing_table_loses_its_key_range() {
 #[test]
 fn flush_of_range_delete_over_corrupt_block_succeeds_on_retry() {
     let dir = tempfile::tempdir().unwrap();
-    let snapshot = three_runs(dir.path(), true);
+    let snapshot = three_runs(dir.path());
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     restore_at(&mut store, 3, &snapshot);
     let table = dir.path().join("store/t1/tables/1");

@@ -42,7 +42,11 @@ fn size_estimate_is_within_ten_percent_and_excludes_deleted_ranges() {
 #[test]
 fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
     let dir = tempfile::tempdir().unwrap();
-    let (stores, _) = stores_before_the_upgrade(dir.path());
+    let (stores, _) = stores(dir.path());
+    let tune = |compression| {
+        stores.tune(&LsmSettings::default(), Compaction { compression, ..Compaction::default() })
+    };
+    tune(Compression::None);
     let mut store = filled(&stores);
     for (index, is_compressed) in [(10_000, false), (10_001, true)] {
         assert_eq!(store.compact(index), Compacting::NeedsFlush);
@@ -52,7 +56,7 @@ fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
         let size = store.current_view().tables.unwrap().size;
         assert_eq!((store.compact(index), store.table_runs(), size.keys), (Compacting::Done, 1, 10_000));
         assert_eq!(size.disk_bytes < size.bytes / 2, is_compressed);
-        stores.finish_upgrade();
+        tune(Compression::Lz4);
     }
 }
 

@@ -15,9 +15,6 @@
 //! rewritten (a trivial move). A time series is therefore written only once, even if each flush also contains a few
 //! other keys, so that all its SSTables overlap.
 //!
-//! The table list of releases up to 0.3.0 cannot express cuts. With it, a slice ends only between two SSTables of the
-//! oldest run, `[k..p]` stays whole, and only whole SSTables are moved. Rows that then exist twice are equal.
-//!
 //! # Invariants
 //!
 //! - A tombstone is dropped only if the compaction includes the tree's oldest run.
@@ -30,7 +27,7 @@ use std::sync::Arc;
 
 use super::cache::CacheHint;
 use super::cursor::{Cursor, ReadOptions, ScanSpec};
-use super::extent::{Extent, Run, disk_bytes, overlapping, replace_extents};
+use super::extent::{Extent, Run, disk_bytes, replace_extents};
 use super::{END, RunWriter, Tree};
 use crate::error::StoreError;
 use crate::limiter::WriteReason;
@@ -51,8 +48,6 @@ pub(super) struct CompactionJob {
     pub(super) is_bottommost: bool,
     /// Whether trivial moves are disabled, so that every SSTable is rewritten.
     pub(super) rewrites_all: bool,
-    /// Whether the table list can refer to parts of SSTables.
-    supports_cuts: bool,
     /// The id of the last extent that was committed as output.
     last_output: Option<u64>,
 }
@@ -66,7 +61,7 @@ struct CompactionSlice {
 impl CompactionJob {
     pub(super) fn new(inputs: Vec<Run>, is_bottommost: bool, rewrites_all: bool) -> Self {
         let claimed = inputs.iter().flatten().map(|extent| extent.id).collect();
-        Self { inputs, claimed, is_bottommost, rewrites_all, supports_cuts: false, last_output: None }
+        Self { inputs, claimed, is_bottommost, rewrites_all, last_output: None }
     }
 
     /// Runs the compaction to its end. Returns false if it stopped early because a flush cut or dropped one of its
@@ -77,7 +72,6 @@ impl CompactionJob {
         tree.limiter
             .check_room(&tree.folder.path)
             .map_err(|error| StoreError::io(&tree.folder.path, &error))?;
-        self.supports_cuts = tree.list.lock().supports_cuts(tree);
 
         let started_at = environment::now();
         let runs = self.inputs.len();
@@ -126,7 +120,7 @@ impl CompactionJob {
         let mut examined = Vec::new();
 
         while let Some(key) = cursor.stored_key() {
-            if rows.written_bytes >= bytes_max && self.may_end_slice_at(key) {
+            if rows.written_bytes >= bytes_max {
                 return Ok(CompactionSlice { end: key.to_vec(), output: rows.finish()? });
             }
 
@@ -156,23 +150,12 @@ impl CompactionJob {
         Ok(CompactionSlice { output: rows.finish()?, end: END.to_vec() })
     }
 
-    /// Without cuts, the output must not overlap an SSTable that stays in the oldest run.
-    fn may_end_slice_at(&self, key: &[u8]) -> bool {
-        let surrounds = |extent: &Arc<Extent>| *extent.keys.start < *key && *key < *extent.keys.end;
-        self.supports_cuts || !self.inputs.last().is_some_and(|oldest| oldest.iter().any(surrounds))
-    }
-
     /// Returns the part of an extent from `start` to `end`, if it should be moved instead of being rewritten. No other
     /// input has a key there.
     fn movable(&self, extent: &Arc<Extent>, start: &[u8], end: &[u8], bytes_min: u64) -> Option<Arc<Extent>> {
         let table_size = extent.table.summary.size;
         if extent.size.bytes < bytes_min || self.is_bottommost && table_size.deleted > 0 {
             return None;
-        }
-        if !self.supports_cuts {
-            let is_alone =
-                extent.is_whole() && *start == *extent.keys.start && overlaps(&self.inputs, extent) == 1;
-            return is_alone.then(|| extent.clone());
         }
         let part = extent.with_keys(start.to_vec()..end.to_vec())?;
         let is_all = part.size.disk_bytes == extent.size.disk_bytes;
@@ -222,27 +205,8 @@ impl CompactionJob {
 
     /// Returns the ids of the inputs that the slice up to `end` changes, each with what remains of it.
     fn remainders(&self, end: &[u8]) -> BTreeMap<u64, Option<Arc<Extent>>> {
-        let mut remainders = BTreeMap::new();
-        // The inputs of older runs that stay whole, although they begin within the slice.
-        let mut kept: Vec<Run> = Vec::new();
-        for run in self.inputs.iter().rev() {
-            let mut kept_of_run = Run::new();
-            for extent in run.iter().take_while(|extent| *extent.keys.start < *end) {
-                if self.supports_cuts {
-                    remainders.insert(extent.id, extent.with_keys(end.to_vec()..extent.keys.end.clone()));
-                } else if *extent.keys.end <= *end && overlaps(&kept, extent) == 0 {
-                    remainders.insert(extent.id, None);
-                } else {
-                    kept_of_run.push(extent.clone());
-                }
-            }
-            kept.push(kept_of_run);
-        }
-        remainders
+        let begun =
+            self.inputs.iter().flat_map(|run| run.iter().take_while(|extent| *extent.keys.start < *end));
+        begun.map(|extent| (extent.id, extent.with_keys(end.to_vec()..extent.keys.end.clone()))).collect()
     }
-}
-
-/// Returns how many extents of these runs overlap `extent`.
-fn overlaps(runs: &[Run], extent: &Extent) -> usize {
-    runs.iter().map(|run| overlapping(run, &extent.keys).len()).sum()
 }

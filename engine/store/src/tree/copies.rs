@@ -7,7 +7,6 @@ use std::io::{self, BufReader};
 use std::sync::Arc;
 
 use super::{TABLES, Tables, Tree, TreeResources, list};
-use crate::Formats;
 use crate::error::StoreError;
 use crate::transfer::manifest::{Content, TableFile, TreeVersion};
 
@@ -17,10 +16,7 @@ const COPY_BYTES: usize = 256 << 10;
 impl Tree {
     /// Creates an empty tree in `dir`, which must not exist. The tree is not durable until its first flush.
     pub(crate) fn create(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
-        let empty = TreeVersion {
-            list: (0, list::empty(shared.limiter.may_write(Formats::CompressionAndCuts))),
-            tables: Vec::new(),
-        };
+        let empty = TreeVersion { list: (0, list::empty()), tables: Vec::new() };
         dir.create_dir()
             .and_then(|()| {
                 write_initial_files(dir, &empty, |_| unreachable!("an empty tree has no SSTables"))

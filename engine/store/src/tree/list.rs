@@ -9,8 +9,7 @@
 //! The whole list is rewritten on every change, into two alternating files (`pair`). It holds enough metadata about
 //! each SSTable that startup does not have to read any of them.
 //!
-//! A tree from an earlier release keeps its list in the old format (`compat`) until its first change after the
-//! upgrade is finished. The old list is deleted once the new one is durable.
+//! An older tree gets such a list when it is opened (`upgrade.rs`).
 
 mod pair;
 
@@ -28,17 +27,15 @@ use floe_shard::{DumpHead, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use self::pair::{ListFilePair, NewestCopy};
-use super::compat;
 use super::extent::{Extent, Run, intersection, is_sorted, replace_extents, tables_of};
 use super::folder::TreeFolder;
 use super::table::{ListedTable, Table};
+use super::upgrade;
 use super::verify;
-use super::{END, RunWriter, Tables, Tree, stored_keys_of};
-use crate::Formats;
+use super::{Tables, Tree, stored_keys_of};
 use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
-use crate::limiter::WriteReason;
 
 const MAGIC: &[u8; 8] = b"FLOELST1";
 
@@ -91,29 +88,22 @@ impl FlushPosition {
     }
 }
 
-enum ListFormat {
-    Pair(ListFilePair),
-    /// The old format, with the last list number that was used.
-    Legacy(u64),
-}
-
 /// An open tree's knowledge of its table list on disk.
 pub(super) struct TableList {
-    format: ListFormat,
+    files: ListFilePair,
     /// The runs in the last list that was written successfully.
     runs: Vec<Run>,
     pub(super) head: Option<FlushRecord>,
     /// Set after a failed write, which may still have reached the disk. A restart could then find a list that
     /// refers to these SSTables, so they must not be deleted.
     in_doubt: Option<Vec<Arc<Table>>>,
-    has_legacy_files: bool,
 }
 
 impl TableList {
     /// Reads the list of a tree.
     pub(super) fn open(folder: &Arc<TreeFolder>, verify_bytes_left: &AtomicU64) -> Result<Self, StoreError> {
         let dir = &folder.path;
-        let (format, head, runs) = if let Some(found) = find_pair(dir)? {
+        let (files, head, runs) = if let Some(found) = find_pair(dir)? {
             let (head, runs) = decode(folder, &found.content)?;
             if let Some(error) = found.invalid_copy()
                 && !dir.is_read_only()
@@ -126,13 +116,18 @@ impl TableList {
                 );
             }
             found.repair_other_copy(dir).map_err(|error| StoreError::io(dir, &error))?;
-            (ListFormat::Pair(found.pair), head, runs)
+            (found.pair, head, runs)
         } else {
-            let (number, listed) = compat::read(dir)?;
-            let runs = compat::open(folder, listed, verify_bytes_left)?;
-            (ListFormat::Legacy(number), compat::head_in(dir, &runs)?, runs)
+            let (head, runs) = upgrade::read_list(folder, verify_bytes_left)?;
+            let mut files = ListFilePair::new();
+            if !dir.is_read_only() {
+                files
+                    .write(dir, &encode(&runs, head.clone()))
+                    .map_err(|error| StoreError::io(dir, &error))?;
+            }
+            (files, head, runs)
         };
-        Ok(Self { format, runs, head, in_doubt: None, has_legacy_files: dir.join(compat::CURRENT).exists() })
+        Ok(Self { files, runs, head, in_doubt: None })
     }
 
     /// Returns the version that the list describes.
@@ -142,32 +137,12 @@ impl TableList {
 
     /// Serializes the list for a copy of the tree.
     pub(super) fn encode(&self) -> Vec<u8> {
-        match self.format {
-            ListFormat::Pair(_) => {
-                let without_snapshot =
-                    self.head.clone().map(|head| FlushRecord { snapshot: Bytes::new(), ..head });
-                encode(&self.runs, without_snapshot).into()
-            }
-            ListFormat::Legacy(_) => compat::encode(&self.runs),
-        }
+        let without_snapshot = self.head.clone().map(|head| FlushRecord { snapshot: Bytes::new(), ..head });
+        encode(&self.runs, without_snapshot).into()
     }
 
     pub(super) fn is_in_doubt(&self) -> bool {
         self.in_doubt.is_some()
-    }
-
-    /// Whether the next list can refer to arbitrary parts of an SSTable, which the old format cannot.
-    pub(super) fn supports_cuts(&self, tree: &Tree) -> bool {
-        matches!(self.format, ListFormat::Pair(_)) || tree.limiter.may_write(Formats::CompressionAndCuts)
-    }
-
-    /// Trims runs to the shard's key range, giving the extents that startup would derive from a list in this
-    /// format.
-    pub(super) fn trim_to_range(&self, runs: &[Run], keys: &Keys) -> Vec<Run> {
-        replace_extents(runs, |extent| match self.format {
-            ListFormat::Pair(_) => extent.with_keys(intersection(&extent.keys, keys)),
-            ListFormat::Legacy(_) => extent.with_keys(intersection(&extent.table.summary.keys, keys)),
-        })
     }
 
     /// Durably replaces the list. After an error the list is *in doubt*: a restart may find either the old or the
@@ -175,22 +150,9 @@ impl TableList {
     pub(super) fn write(
         &mut self,
         tree: &Tree,
-        mut runs: Vec<Run>,
+        runs: Vec<Run>,
         head: Option<FlushRecord>,
     ) -> Result<(), StoreError> {
-        match (&self.format, &head) {
-            (ListFormat::Legacy(_), _) if tree.limiter.may_write(Formats::CompressionAndCuts) => {
-                self.format = ListFormat::Pair(ListFilePair::new())
-            }
-            // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
-            (ListFormat::Legacy(_), Some(head)) => {
-                let mut rows = RunWriter::new(tree, WriteReason::Flush);
-                rows.add(&END, Some(&[&head.snapshot]))?;
-                runs.insert(0, rows.finish()?);
-            }
-            _ => {}
-        }
-
         // Protect the new SSTables from deletion before writing, because even a failed write may become durable.
         let folder = &tree.folder;
         let new_tables = tables_of(&runs);
@@ -203,13 +165,7 @@ impl TableList {
         }
 
         let _list_files_guard = folder.list_files_lock.lock();
-        let written = match &mut self.format {
-            ListFormat::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
-            ListFormat::Legacy(number) => {
-                *number += 1;
-                compat::write(&folder.path, *number, &runs)
-            }
-        };
+        let written = self.files.write(&folder.path, &encode(&runs, head.clone()));
         if_planted!(Bug::DoubtfulTablesDeleted if written.is_err() => {
             for table in self.in_doubt.iter_mut().flat_map(std::mem::take) {
                 table.set_listed(false);
@@ -235,34 +191,21 @@ impl TableList {
         self.head = head;
 
         folder.remove_leftovers();
-        if self.has_legacy_files {
-            for path in self.outdated_files(&folder.path) {
-                folder.remove(path);
-            }
-            self.has_legacy_files = matches!(self.format, ListFormat::Legacy(_));
-        }
         Ok(())
     }
+}
 
-    /// Returns the obsolete list files in the old format.
-    pub(super) fn outdated_files(&self, dir: &DataPath) -> impl Iterator<Item = DataPath> {
-        let kept = if let ListFormat::Legacy(number) = self.format { Some(number) } else { None };
-        let entries = dir.list().unwrap_or_default().into_iter();
-        let outdated =
-            entries.filter(move |path| compat::is_outdated(&path.file_name().to_string_lossy(), kept));
-        outdated.filter(|path| !path.is_dir())
-    }
+/// Trims runs to the shard's key range.
+pub(super) fn trim_to_range(runs: &[Run], keys: &Keys) -> Vec<Run> {
+    replace_extents(runs, |extent| extent.with_keys(intersection(&extent.keys, keys)))
 }
 
 /// Reads the pair of list files. Returns `None` if the tree has a list in the old format, next to which a crash may
 /// have left an incomplete pair.
 fn find_pair(dir: &DataPath) -> Result<Option<NewestCopy>, StoreError> {
-    // If it is unknown whether a file exists, reading it reports the actual error.
-    let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
-    let has_legacy_files = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
     match NewestCopy::read(dir) {
         Ok(found) => Ok(Some(found)),
-        Err(error) if error.is_corruption() && has_legacy_files() => Ok(None),
+        Err(error) if error.is_corruption() && upgrade::may_have_list(dir) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -304,8 +247,8 @@ pub(super) fn check_order(list: &DataPath, runs: &[Run]) -> Result<(), StoreErro
 }
 
 /// Returns the serialized form of an empty list.
-pub(super) fn empty(may_have_cuts: bool) -> Vec<u8> {
-    if may_have_cuts { encode(&[], None).into() } else { compat::encode(&[]) }
+pub(super) fn empty() -> Vec<u8> {
+    encode(&[], None).into()
 }
 
 /// Writes the list of a new tree, without syncing it.
@@ -313,13 +256,13 @@ pub(super) fn write_initial_files(dir: &DataPath, (number, list): &(u64, Vec<u8>
     if list.starts_with(MAGIC) {
         ListFilePair::write_initial_files(dir, list)
     } else {
-        compat::write_initial_files(dir, *number, list)
+        upgrade::store_received_list(dir, *number, list)
     }
 }
 
 /// Verifies the list of an open tree. If one of its two files is corrupt, restores it from the other.
 pub(super) fn verify_and_repair(dir: &DataPath) -> Result<(), StoreError> {
-    let Some(found) = find_pair(dir)? else { return compat::read(dir).map(drop) };
+    let found = NewestCopy::read(dir)?;
     let Some(error) = found.invalid_copy() else { return Ok(()) };
     throttled!(WARN, "restoring a table list from its copy", %error);
     found.repair_other_copy(dir).map_err(|error| StoreError::io(dir, &error))
@@ -343,6 +286,6 @@ pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
             .iter()
             .map(|table| table.number)
             .collect(),
-        None => compat::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
+        None => upgrade::table_numbers(dir).ok()?,
     })
 }

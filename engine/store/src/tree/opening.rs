@@ -9,9 +9,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::folder::TreeFolder;
-use super::list::TableList;
-use super::{TABLES, Tables, Tree, TreeResources};
-use crate::Formats;
+use super::list::{TableList, trim_to_range};
+use super::{TABLES, Tables, Tree, TreeResources, upgrade};
 use crate::error::StoreError;
 
 /// The most that one startup reads to verify SSTables without a recorded identity, for example after an upgrade.
@@ -38,15 +37,10 @@ impl Tree {
         Ok(Self::from_list(&folder, list, shared))
     }
 
-    /// Opens a tree for [`Tree::salvage`], even if SSTables are missing. New SSTables are written in the format
-    /// generation of the tree's list.
+    /// Opens a tree for [`Tree::salvage`], even if SSTables are missing.
     pub(crate) fn open_corrupt(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let folder = TreeFolder::new(dir, &shared.files);
-        let tree = Self::from_list(&folder, TableList::open(&folder, &0.into())?, shared);
-        if tree.list.lock().supports_cuts(&tree) {
-            shared.limiter.upgrade_to(Formats::CompressionAndCuts);
-        }
-        Ok(tree)
+        Ok(Self::from_list(&folder, TableList::open(&folder, &0.into())?, shared))
     }
 
     fn from_list(folder: &Arc<TreeFolder>, list: TableList, shared: &TreeResources) -> Self {
@@ -54,23 +48,23 @@ impl Tree {
         let listed = BTreeSet::from_iter(tables.numbers());
         folder.next_table.store(listed.last().map_or(0, |last| last.saturating_add(1)), Relaxed);
         if !folder.path.is_read_only() {
-            remove_obsolete_files(folder, &list, &listed);
+            remove_obsolete_files(folder, &listed);
         }
         if let Some(flushed) = tables.flushed.take() {
-            tables = Tables::new(folder, list.trim_to_range(&tables.runs, &flushed.keys), Some(flushed));
+            tables = Tables::new(folder, trim_to_range(&tables.runs, &flushed.keys), Some(flushed));
         }
         Self::new(list, tables, shared)
     }
 }
 
 /// Deletes obsolete lists and unlisted SSTables. Any other file in the SSTable directory is moved aside, because it
-/// may be an operator's copy and releases up to 0.3.0 fail on it.
+/// may be an operator's copy.
 ///
 /// None of this affects the tree's contents, so errors are only logged, and the next startup tries again.
-fn remove_obsolete_files(folder: &TreeFolder, list: &TableList, listed: &BTreeSet<u64>) {
+fn remove_obsolete_files(folder: &TreeFolder, listed: &BTreeSet<u64>) {
     let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
     let dir = &folder.path;
-    let mut obsolete = Vec::from_iter(list.outdated_files(dir));
+    let mut obsolete = Vec::from_iter(upgrade::list_files(dir));
     for path in dir.join(TABLES).list().unwrap_or_default() {
         match path.file_name().to_str().and_then(number) {
             Some(table) if listed.contains(&table) => {}

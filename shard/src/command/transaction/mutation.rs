@@ -149,11 +149,6 @@ impl Append {
         self.key(ROUTING_VERSION, u16::MAX)
     }
 
-    /// The highest key with its prefix and length. Release 0.5 uses this as the routing key.
-    pub fn highest_key(&self) -> SmallBytes {
-        highest_key(&self.prefix)
-    }
-
     /// The key that it writes in the commit with this version.
     pub fn key(&self, version: u64, position: u16) -> SmallBytes {
         Bytes::from(appended_key(&self.prefix, version, position)).into()
@@ -166,7 +161,7 @@ impl Append {
             return Err(CommandError::KeyTooLong(self.end.len()));
         }
         // A client's role is checked against the end, so it must be the true one.
-        if self.end != self.highest_key().successor() {
+        if self.end != highest_key(&self.prefix).successor() {
             return Err(CommandError::Malformed);
         }
         Ok(())

@@ -80,7 +80,6 @@ fn new_multi_raft(config: &ShardConfig, watch_limits: WatchLimits, incarnation: 
         MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, config.clone(), incarnation, incarnation);
     multi.enable_transaction_shortcuts();
     multi.allow_promises(SEC);
-    multi.allow_expiry(true);
     multi.limit_blocked(1024);
     multi.set_origin(1);
     multi.limit_watches(watch_limits);

@@ -9,7 +9,7 @@ use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
 use floe_core::merge;
 use floe_core::op::Op;
-use floe_core::placement::{ClusterVersion, MergeOrder};
+use floe_core::placement::MergeOrder;
 use floe_core::routing::port::Port;
 use floe_core::routing::task::spawn;
 use floe_core::transaction::Coordinator;
@@ -27,7 +27,6 @@ pub(super) struct Node {
     pub port: Arc<ExplorerPort>,
     coordinator: Arc<Coordinator>,
     boot_epoch: u64,
-    cluster_version: ClusterVersion,
 }
 
 impl Node {
@@ -38,9 +37,8 @@ impl Node {
         let cells = ReadCells::new(NodeId(id), 1, shards);
         let random = derive_random(features.seed, &[2, id]);
         let port = ExplorerPort::new(shared.clone(), index, clock, cells.clone(), random);
-        let cluster_version = features.cluster_version;
-        let coordinator = new_coordinator(&port, index, 1, cluster_version);
-        Self { index, clock, cells, port, coordinator, boot_epoch: 1, cluster_version }
+        let coordinator = new_coordinator(&port, index, 1);
+        Self { index, clock, cells, port, coordinator, boot_epoch: 1 }
     }
 
     /// Kills the coordinator and the background tasks, and starts a new coordinator.
@@ -48,7 +46,7 @@ impl Node {
         self.port.state().is_dead.store(true, Relaxed);
         self.port = self.port.fork(random);
         self.boot_epoch += 1;
-        self.coordinator = new_coordinator(&self.port, self.index, self.boot_epoch, self.cluster_version);
+        self.coordinator = new_coordinator(&self.port, self.index, self.boot_epoch);
     }
 
     /// Serves a request that is not for a leader. The reply is queued as a [`PortEvent`].
@@ -86,13 +84,6 @@ impl Node {
     }
 }
 
-fn new_coordinator(
-    port: &Arc<ExplorerPort>,
-    node: usize,
-    boot_epoch: u64,
-    version: ClusterVersion,
-) -> Arc<Coordinator> {
-    let coordinator = Coordinator::new(port.clone(), node as u128 + 1, boot_epoch, Arc::default());
-    coordinator.on_cluster_version(version);
-    coordinator
+fn new_coordinator(port: &Arc<ExplorerPort>, node: usize, boot_epoch: u64) -> Arc<Coordinator> {
+    Coordinator::new(port.clone(), node as u128 + 1, boot_epoch, Arc::default())
 }

@@ -10,7 +10,6 @@ use super::scheduler::ScenarioFaultKind;
 use crate::record::hash::Hash64;
 use crate::world::clock::{MS, SEC, US};
 use floe_checker::random::Random;
-use floe_core::placement::ClusterVersion;
 use floe_raft::{Bug, Nanos};
 use floe_shard::changes::WatchLimits;
 use std::collections::BTreeSet;
@@ -69,10 +68,9 @@ pub(super) struct Features {
     spread_ns: Nanos,
     pub long_percent: u64,
     pub staging_percent: u64,
-    pub cluster_version: ClusterVersion,
     /// Without leases, reads wait for a turn of their leader, as they do while a lease has lapsed.
     pub has_leases: bool,
-    /// Whether a transaction's request may be served from a view. If not, it takes a lock, as with release 0.5.
+    /// Whether a transaction's request may be served from a view. If not, it takes a lock.
     pub serves_unlocked_reads: bool,
     /// Whether internal limits, such as the rows in a page, are shrunk.
     pub has_small_limits: bool,
@@ -125,7 +123,6 @@ impl Features {
             Focus::Reads | Focus::Leaders => (latency_ns_max, 64 * latency_ns_max),
             Focus::Everything => (MS, 8 * SEC),
         };
-        let older_versions = [ClusterVersion::V0_4, ClusterVersion::V0_5];
         Self {
             seed,
             focus,
@@ -139,11 +136,6 @@ impl Features {
             spread_ns: log_uniform(latency_ns_max, 64 * latency_ns_max, &mut random),
             long_percent: *random.pick(&[0, 0, 0, 50]),
             staging_percent: *random.pick(&[0, 50, 100, 100]),
-            cluster_version: if random.percent(10) {
-                *random.pick(&older_versions)
-            } else {
-                ClusterVersion::NEWEST
-            },
             has_leases: random.percent(60),
             serves_unlocked_reads,
             has_small_limits,
@@ -177,8 +169,8 @@ impl Features {
 
 impl fmt::Display for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shards, keys, cluster_version, has_leases, drift_ppm, .. } = self;
-        write!(f, "{shards} shards, {keys} keys, cluster version {cluster_version}, ")?;
+        let Self { shards, keys, has_leases, drift_ppm, .. } = self;
+        write!(f, "{shards} shards, {keys} keys, ")?;
         write!(f, "leases: {has_leases}, drift: {drift_ppm} ppm")
     }
 }

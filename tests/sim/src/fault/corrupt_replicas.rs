@@ -22,9 +22,8 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
     let has_voters =
         |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
     let corrupt = world.multi_rafts().filter(|(_, multi)| multi.is_corrupt(shard)).count();
-    // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
-    let is_allowed =
-        !world.has_older_nodes() && world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
+    // A corrupt leader leaves outcomes unknown.
+    let is_allowed = world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
     if is_allowed
         && corrupt <= usize::from(world.plan.is_combined)
         && world.multi_rafts().all(|(_, multi)| has_voters(multi))
@@ -34,17 +33,6 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
             format!("{shard} of node {} is marked as corrupt", node + 1)
         });
         world.for_each_multi_raft(node, |multi| multi.record_corruption(shard, REASON.into()));
-    }
-}
-
-/// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
-/// release.
-pub(crate) fn maybe_retire_unrepairable_node(world: &mut World, node: usize) {
-    if world.nodes_with_data_loss.contains(&node)
-        && world.has_older_nodes()
-        && has_unrepairable_replica(world, node)
-    {
-        world.retire_node(node, "an older leader doesn't repair its replica".into());
     }
 }
 

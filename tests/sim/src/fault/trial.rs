@@ -75,13 +75,10 @@ struct TrialGroup {
 }
 
 impl Cluster {
-    /// Runs a random trial. It is skipped if older nodes may keep groups from going quiet, if the placement driver
-    /// would replace an isolated node, or if the run allows no unknown outcomes.
+    /// Runs a random trial. It is skipped if the placement driver would replace an isolated node, or
+    /// if the run allows no unknown outcomes.
     pub(crate) fn run_random_trial(&mut self) -> Result<(), Violation> {
-        if self.world.may_see_older_nodes()
-            || self.world.plan.meta == MetaShardMode::Elastic
-            || !self.world.plan.allows_unknown_outcomes
-        {
+        if self.world.plan.meta == MetaShardMode::Elastic || !self.world.plan.allows_unknown_outcomes {
             return Ok(());
         }
         // Few clusters have enough voters for `LeaderKeepsMinority`, so prefer it in those that do.

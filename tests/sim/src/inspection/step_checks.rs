@@ -17,9 +17,7 @@ use crate::checker::recovery::CrashRecoveryChecker;
 use crate::checker::votes::{Ballot, VoteChecker};
 use crate::checker::{Violation, recovery};
 use crate::cluster::Cluster;
-use crate::fault::corrupt_replicas::{
-    check_corruption_is_explained, check_log_losses_are_explained, maybe_retire_unrepairable_node,
-};
+use crate::fault::corrupt_replicas::{check_corruption_is_explained, check_log_losses_are_explained};
 use crate::fault::triggered::maybe_crash_after_snapshot_install;
 use crate::fault::wipe::Wipes;
 use crate::inspection::support::check_supporters_are_bound;
@@ -93,7 +91,6 @@ impl ReplicaCheckers {
         core: u16,
         checks_all: bool,
     ) -> Result<(), Violation> {
-        maybe_retire_unrepairable_node(world, node);
         let Node { id, incarnation, ref process, .. } = world.nodes[node];
         let Some(process) = process else { return Ok(()) };
         let worker = &process.cores[usize::from(core)].worker;

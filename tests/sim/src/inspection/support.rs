@@ -20,15 +20,11 @@ const QUIET_INTERVALS: Nanos = 10;
 const ACTIVITY_NS_MAX: Nanos = 30 * SEC;
 
 impl Cluster {
-    /// Checks that every shard gets a leader with a lease, without any client. This is skipped if there are older
-    /// nodes, because an idle group with a member on one has no lease.
+    /// Checks that every shard gets a leader with a lease, without any client.
     ///
     /// # Errors
     /// Returns a violation that describes a shard without a lease.
     pub fn require_idle_leases(&mut self) -> Result<(), Violation> {
-        if self.world.may_see_older_nodes() {
-            return Ok(());
-        }
         let within = 2 * LIVENESS_TIMEOUTS * self.world.plan.election_timeout_ns();
         let mut without_lease = Vec::from_iter(self.world.shards.iter().map(|shard| shard.shard));
         self.run_until(within, |cluster| {
@@ -47,9 +43,6 @@ impl Cluster {
     /// # Errors
     /// Returns a violation that describes a shard that did not become quiet.
     pub fn require_quiet(&mut self) -> Result<(), Violation> {
-        if self.world.may_see_older_nodes() {
-            return Ok(());
-        }
         let mut shards = healthy_shards(&self.world, &self.wipes);
         let mut listed_at = self.now();
         let quiet_ns = QUIET_INTERVALS * self.world.plan.shard.raft.heartbeat_interval_ns;

@@ -15,7 +15,6 @@ use crate::cluster::Cluster;
 use crate::fault::corrupt_replicas::restore_lost_majorities;
 use crate::fault::wipe::Wipes;
 use crate::inspection::step_checks::ReplicaCheckers;
-use crate::operator::elastic::OPERATOR;
 use crate::operator::merges::request_merges;
 use crate::operator::upgrade::maybe_request_finish_upgrade;
 use crate::workload::{FIRST_BURST_CLIENT, FIRST_PROBE_CLIENT, Workload};
@@ -24,7 +23,7 @@ use crate::world::disk::Crash;
 use crate::world::event::Event;
 use crate::world::node::Node;
 use crate::world::{World, index};
-use floe_core::placement::{Change, MetaRequest};
+use floe_core::placement::Change;
 use floe_core::worker::snapshots::snapshot_shard;
 use floe_raft::{Index, Nanos, ReplicaId};
 use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_dump};
@@ -340,12 +339,12 @@ pub(crate) fn request_splits(world: &mut World, workload: &mut Workload) {
 /// Asks once for splits just before these keys, and ignores the outcome.
 pub(crate) fn split_at(world: &mut World, workload: &mut Workload, keys: &[u32]) {
     let keys = keys.iter().map(|&key| workload.clients.boundary_at(key).to_vec()).collect();
-    world.send_to_placement_driver(OPERATOR, MetaRequest::Split(keys));
+    world.request_splits_at(keys);
 }
 
 pub(crate) fn split_again(world: &mut World, key: Vec<u8>) {
     if world.faults_enabled {
-        world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
+        world.request_splits_at(vec![key]);
     }
 }
 

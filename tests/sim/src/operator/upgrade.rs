@@ -1,8 +1,9 @@
-//! A rolling upgrade from release 0.4, in combined runs. The operator tries to finish the upgrade at random times,
-//! including while one founder still reports 0.4. The cluster version must never exceed the release of any member.
+//! A rolling upgrade from the previous release, in combined runs. The operator tries to finish the upgrade at random
+//! times, including while one founder still reports that release. The cluster version must never exceed the release of
+//! any member.
 //!
-//! All nodes run the current code, and differ only in the release that their hellos report. A real 0.4 node would
-//! never raise the version to 0.5, so a simulated one counts as upgraded as soon as it leads the meta shard.
+//! All nodes run the current code, and differ only in the release that their hellos report. A real node of the previous
+//! release would never raise the version, so a simulated one counts as upgraded as soon as it leads the meta shard.
 
 use crate::checker::Violation;
 use crate::plan::RunPlan;
@@ -13,7 +14,7 @@ use floe_shard::ShardId;
 /// The founder that is upgraded last.
 #[derive(Default)]
 pub(crate) struct Upgrade {
-    /// Its index, for as long as it runs release 0.4.
+    /// Its index, for as long as it runs the previous release.
     laggard: Option<usize>,
     /// It is upgraded once it has started this many times.
     starts: u64,
@@ -21,13 +22,12 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     pub(crate) fn new(plan: &RunPlan) -> Self {
-        let has_laggard = plan.is_combined && plan.seed.is_multiple_of(2);
-        Self { laggard: has_laggard.then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
+        Self { laggard: plan.has_laggard().then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
     }
 
     /// The release that a node names in its hellos.
-    pub(crate) fn release_of(&self, world: &World, node: usize) -> ClusterVersion {
-        if self.laggard == Some(node) { ClusterVersion::V0_4 } else { world.plan.release_at(world.now()) }
+    pub(crate) fn release_of(&self, node: usize) -> ClusterVersion {
+        if self.laggard == Some(node) { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
     }
 
     /// Follows the upgrade after a step of `node`, and checks that node's copy of the registry.
@@ -48,8 +48,8 @@ impl Upgrade {
         let is_member = registry
             .node(id.0)
             .is_some_and(|record| !matches!(record.state, MemberState::Evicted | MemberState::Gone));
-        if is_member && version > ClusterVersion::V0_4 {
-            let detail = format!("the cluster version is {version}, but {id} runs release 0.4");
+        if is_member && version > ClusterVersion::PREVIOUS {
+            let detail = format!("the cluster version is {version}, but {id} runs the previous release");
             return Err(Violation::new("cluster version", detail));
         }
         Ok(())

@@ -51,16 +51,14 @@ use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::event::Event;
 use crate::world::machine::{Applied, Machine};
-use crate::world::node::Node;
 use bytes::Bytes;
 use floe_core::merge;
 use floe_core::op::Reply;
-use floe_core::placement::ClusterVersion;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, StartReport};
-use floe_core::transaction::{Coordinator, Service};
+use floe_core::transaction::Coordinator;
 use floe_core::views::held_views::HELD_NS_MAX;
 use floe_shard::transaction::RecoveryKind;
 use floe_shard::{Descriptor, LeaderRequest, UnknownReason};
@@ -82,8 +80,6 @@ pub(crate) struct Transactions {
     numbers: ClientId,
     /// The coordinator of each node's most recently started process, with its incarnation and port.
     coordinators: BTreeMap<usize, (u64, Arc<Coordinator>, Arc<SimPort>)>,
-    /// The entry point in front of that coordinator, on nodes that learn the cluster version as real ones do.
-    services: BTreeMap<usize, Arc<Service>>,
     /// The number of client operations in flight.
     in_flight: u64,
 }
@@ -109,23 +105,6 @@ impl Transactions {
             .then(|| coordinator.clone())
     }
 
-    /// Returns a node's entry point for transactions, if it has one.
-    ///
-    /// Transactions can be enabled only while all nodes are up. The workloads cannot wait for an operator to drain a
-    /// missing node, so a node that would have to loses its service instead.
-    fn service(&mut self, world: &World, node: usize) -> Option<Arc<Service>> {
-        let registry = world.nodes[node].cluster_state().and_then(|state| state.registry());
-        let is_enabled =
-            registry.is_some_and(|registry| registry.cluster_version() == ClusterVersion::NEWEST);
-        if !is_enabled
-            && !world.nodes.iter().all(Node::is_started)
-            && let Some(service) = self.services.remove(&node)
-        {
-            service.coordinator().on_cluster_version(ClusterVersion::NEWEST);
-        }
-        self.services.get(&node).cloned()
-    }
-
     fn run_task(&self, world: &mut World, node: usize, task: BackgroundTask, harness: &TransactionHarness) {
         let Some(task) = world.nodes[node].run_checkpoint_task(task) else { return };
         let Some(coordinator) = self.coordinator(world, node) else { return };
@@ -141,10 +120,7 @@ impl Transactions {
                     let late = recoveries.clone();
                     harness.after(world.random.below(6 * SEC), move |_| resolver.recover(late));
                 }
-                match self.services.get(&node) {
-                    Some(service) => service.recover(recoveries),
-                    None => coordinator.resolver.recover(recoveries),
-                }
+                coordinator.resolver.recover(recoveries);
             }
             BackgroundTask::Expiry(task) => spawn(task.run(port)),
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
@@ -212,35 +188,8 @@ impl Cluster {
         self.with_harness(|cluster, harness| {
             let incarnation = cluster.world.nodes[node].incarnation;
             let port = Arc::new(SimPort::of_coordinator(harness, cluster, node));
-            let is_mixed = harness.checkers().is_mixed;
-            // The service would reject many calls until an upgrade is finished, which the workloads do not expect.
-            let is_new = !is_mixed && !cluster.world.plan.is_combined && !cluster.world.has_older_nodes();
-            let has_service = is_new
-                && cluster.world.plan.machine == Machine::RealStore
-                && cluster.world.plan.uses_shortcuts;
-            if has_service && let Some(state) = cluster.world.nodes[node].cluster_state() {
-                let service = Arc::new(Service::new(port.clone(), state.clone(), start, Arc::default()));
-                cluster
-                    .transactions
-                    .coordinators
-                    .insert(node, (incarnation, service.coordinator().clone(), port));
-                cluster.transactions.services.insert(node, service);
-                return;
-            }
-
             let coordinator =
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
-            let upgraded = coordinator.clone();
-            // In mixed runs, some nodes never learn of the newer cluster versions.
-            let version = match node % 4 {
-                _ if !cluster.world.plan.uses_shortcuts => ClusterVersion::V0_4,
-                1 | 3 if is_mixed => ClusterVersion::V0_4,
-                2 if is_mixed => ClusterVersion::V0_5,
-                _ => ClusterVersion::NEWEST,
-            };
-            harness.after(if is_mixed { cluster.world.random.below(4 * SEC) } else { 0 }, move |_| {
-                upgraded.on_cluster_version(version)
-            });
             cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
     }

@@ -22,10 +22,9 @@ use floe_directory::checkpoint_files::CheckpointFiles;
 use floe_directory::cluster_notes::{ClusterNotes, load_recovery};
 use floe_directory::notes::{self, NoteError, REGISTRY_COPY};
 use floe_directory::peers;
-use floe_directory::startup::{OpenDirectory, upgrade_store_formats};
+use floe_directory::startup::OpenDirectory;
 use floe_os::vfs::DataPath;
 use floe_shard::kinds::LSM_KIND;
-use floe_store::Formats;
 use std::error::Error;
 use std::sync::Arc;
 
@@ -83,14 +82,8 @@ pub(crate) fn open(
             open.check_machine(LSM_KIND)?;
             let copy = notes::read(&root, REGISTRY_COPY)?;
             let cluster_state = cluster_state_of(copy.clone());
-            let stores =
-                store.background.stores().upgrade().expect("the background guard keeps the stores alive");
-            match &cluster_state {
-                Some(cluster_state) => {
-                    load_recovery(cluster_state, &root)?;
-                    upgrade_store_formats(&stores, cluster_state.clone());
-                }
-                None => stores.upgrade_when(|| Formats::PrefixMarkers),
+            if let Some(cluster_state) = &cluster_state {
+                load_recovery(cluster_state, &root)?;
             }
             let checkpoints = CheckpointFiles::open(&root, cells, &store.machines);
             store.adopt_pools(context);

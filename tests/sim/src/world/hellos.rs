@@ -134,7 +134,7 @@ impl World {
         if self.nodes[receiver].identity.incarnations.check_peer(&own, &peer).is_ok()
             && let Some(cluster_state) = self.nodes[receiver].cluster_state()
         {
-            cluster_state.on_directory_mismatch(peer.node);
+            cluster_state.on_registry_mismatch(peer.node);
         }
     }
 
@@ -204,7 +204,7 @@ impl World {
         }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
-            cluster_state.on_hello(peer.node, upgrade.release_of(self, index(peer.node)));
+            cluster_state.on_hello(peer.node, upgrade.release_of(index(peer.node)));
             // Simulated nodes also connect while they boot, when their node infos have no boot epoch yet.
             let peer = &self.nodes[index(peer.node)];
             if let Some(&epoch) = peer.boot_epoch.get(&peer.incarnation) {

@@ -43,9 +43,7 @@ impl World {
         }
         for delivery in std::mem::take(&mut self.network.deliveries) {
             let (to, input) = match delivery {
-                Delivery::Up { to, peer, cores } => {
-                    (to, Input::PeerUp { peer, cores, version: self.version_between(to, peer) })
-                }
+                Delivery::Up { to, peer, cores } => (to, Input::PeerUp { peer, cores }),
                 Delivery::Down { to, peer } => (to, Input::PeerDown { peer }),
                 Delivery::Frame { to, from, body: (kind, body) } => (to, Input::of_frame(from, kind, body)),
             };
@@ -79,6 +77,14 @@ impl World {
         let node = *self.random.pick(&nodes);
         self.trace.record(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
         self.send_to_core(client, node, Call { request: Op::Meta(meta_request.into()), timeout_ns: SEC });
+    }
+
+    /// Asks once for shard boundaries at these keys, and ignores the outcome. The request has no effect if the registry
+    /// changes before it arrives.
+    pub(crate) fn request_splits_at(&mut self, keys: Vec<Vec<u8>>) {
+        let copies = self.nodes.iter().filter_map(|node| node.cluster_state()?.registry());
+        let version = copies.map(|copy| copy.version).max();
+        self.send_to_placement_driver(OPERATOR, MetaRequest::SplitAt(version, keys));
     }
 
     /// Sends a change to the placement driver once, and ignores the outcome.

@@ -16,7 +16,7 @@ use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
 use floe_core::metrics::CoreMetrics;
 use floe_core::op::OpClass;
-use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
+use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, ClusterVersion, NodeInfo, Policy};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
@@ -217,7 +217,7 @@ impl Node {
             can_split: true,
             can_merge: true,
             has_files: true,
-            release: plan.release_at(0),
+            release: if plan.has_laggard() { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST },
             finishes_upgrade_alone: false,
             policy,
             interval_ns: REPORT_EVERY_NS,

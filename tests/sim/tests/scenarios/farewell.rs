@@ -5,7 +5,6 @@
 
 use floe_checker::random::Random;
 use floe_core::boot_record::{BootstrapStage, Founding};
-use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::Reply;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{FrameKind, OutFrame};
@@ -15,7 +14,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::{Worker, WorkerConfig};
 use floe_raft::Nanos;
 use floe_shard::command::encode_put;
-use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
+use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{
     Answer, CoreAddr, MemoryStore, NodeId, Refusal, Request, RequestId, ShardConfig, ShardId, pre_split,
 };
@@ -42,13 +41,11 @@ struct Core {
     now: Nanos,
     answers: Vec<(RequestId, Reply)>,
     has_stopped: bool,
-    /// The peer's protocol version. From 6 on, a farewell is a control message.
-    version: u16,
 }
 
 impl Core {
     /// Starts a core that is connected to the peer. The only shard has its replica on `holder`.
-    fn start(members: &[NodeId], holder: NodeId, version: u16) -> Self {
+    fn start(members: &[NodeId], holder: NodeId) -> Self {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
             node_budgets: Default::default(),
@@ -79,10 +76,10 @@ impl Core {
         let mut effects = Effects::default();
         let worker = Worker::new(config, 1, SEC, &mut effects);
         let disk = Disk::new(Random::new(1), DiskProfile::default());
-        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version }];
+        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1 }];
         let calls = Vec::new();
         let answers = Vec::new();
-        let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false, version };
+        let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false };
         core.execute_effects(&mut effects);
         while core.worker.multi().is_none() {
             core.turn();
@@ -127,17 +124,8 @@ impl Core {
     fn messages_in(&mut self, frame: &OutFrame) -> Vec<PeerMessage> {
         let (kind, body) = receive_any(frame);
         if kind == FrameKind::Batch {
-            let messages = codec::decode(body).unwrap().messages;
-            assert!(
-                !ProtocolVersion(self.version).has(Feature::ControlFrames) || !messages.contains(&farewell()),
-                "a farewell in the older encoding"
-            );
-            return messages;
+            return codec::decode(body).unwrap().messages;
         }
-        assert!(
-            ProtocolVersion(self.version).has(Feature::ControlFrames),
-            "a control frame for an older peer"
-        );
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Farewell => return vec![farewell()],
             ControlMessage::Request { id, request: ControlRequest::Bootstrap, .. } => self.receive_control(
@@ -161,7 +149,7 @@ impl Core {
 
     /// Delivers a message from the peer.
     fn receive(&mut self, message: PeerMessage) {
-        if ProtocolVersion(self.version).has(Feature::ControlFrames) && message == farewell() {
+        if message == farewell() {
             return self.receive_control(&ControlMessage::Farewell);
         }
         let frame = codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() });
@@ -178,13 +166,14 @@ fn forwarded(id: u64) -> PeerMessage {
     PeerMessage::Request { id, origin: PEER.node, remaining_ns: 10 * SEC, request: write() }
 }
 
+/// Stands for the control message in a list of batched ones.
 fn farewell() -> PeerMessage {
-    PeerMessage::Answer { id: ALL_OTHERS, answer: Answer::Refused(Refusal::NotLeader { leader: None }) }
+    PeerMessage::Answer { id: u64::MAX, answer: Answer::Refused(Refusal::NotLeader { leader: None }) }
 }
 
 /// Returns a core that was told to shut down while a write forwarded by its peer is still waiting for the disk.
-fn stopping_core(version: u16) -> Core {
-    let mut core = Core::start(&[ME], ME, version);
+fn stopping_core() -> Core {
+    let mut core = Core::start(&[ME], ME);
     while core.worker.multi().is_some_and(|multi| multi.leaders() == 0) {
         core.turn();
     }
@@ -200,80 +189,73 @@ fn stopping_core(version: u16) -> Core {
 
 #[test]
 fn stopping_core_sends_farewell_after_its_last_response_and_awaits_the_reply() {
-    for version in [5, 6] {
-        let mut core = stopping_core(version);
-        core.disk.profile.stuck = false;
-        let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
-        assert_matches!(
-            sent_to_peer[0],
-            PeerMessage::Answer { id: 7, answer: Answer::Written { .. } },
-            "{sent_to_peer:?}"
-        );
-        assert_eq!(sent_to_peer[1..], [farewell()]);
-        // The peer sent this request before it received the farewell.
-        core.receive(forwarded(8));
-        let refused = |message: &PeerMessage| {
-            matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) })
-        };
-        assert!(core.turn().iter().all(refused));
-        assert!(!core.has_stopped, "the peer may not have read it yet");
-        core.receive(farewell());
-        for _ in 0..10 {
-            assert_eq!(core.turn(), [], "the farewell is sent only once");
-        }
-        assert!(core.has_stopped);
+    let mut core = stopping_core();
+    core.disk.profile.stuck = false;
+    let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
+    assert_matches!(
+        sent_to_peer[0],
+        PeerMessage::Answer { id: 7, answer: Answer::Written { .. } },
+        "{sent_to_peer:?}"
+    );
+    assert_eq!(sent_to_peer[1..], [farewell()]);
+    // The peer sent this request before it received the farewell.
+    core.receive(forwarded(8));
+    let refused =
+        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) });
+    assert!(core.turn().iter().all(refused));
+    assert!(!core.has_stopped, "the peer may not have read it yet");
+    core.receive(farewell());
+    for _ in 0..10 {
+        assert_eq!(core.turn(), [], "the farewell is sent only once");
     }
+    assert!(core.has_stopped);
 }
 
 #[test]
 fn no_farewell_is_sent_if_a_response_may_have_been_dropped() {
-    for version in [5, 6] {
-        for is_last in [false, true] {
-            let mut core = stopping_core(version);
-            core.disk.profile.stuck = false;
-            if !is_last {
-                core.inputs.push(Input::FrameDropped { peer: PEER });
-            }
-            core.await_message(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
-            if is_last {
-                core.inputs.push(Input::FrameDropped { peer: PEER });
-            }
-            while !core.has_stopped {
-                assert_eq!(core.turn(), [], "the peer would treat its write as rejected: {is_last}");
-            }
+    for is_last in [false, true] {
+        let mut core = stopping_core();
+        core.disk.profile.stuck = false;
+        if !is_last {
+            core.inputs.push(Input::FrameDropped { peer: PEER });
+        }
+        core.await_message(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
+        if is_last {
+            core.inputs.push(Input::FrameDropped { peer: PEER });
+        }
+        while !core.has_stopped {
+            assert_eq!(core.turn(), [], "the peer would treat its write as rejected: {is_last}");
         }
     }
 }
 
 #[test]
 fn request_unanswered_at_a_farewell_is_retried() {
-    for version in [5, 6] {
-        let mut core = Core::start(&[ME, PEER.node], PEER.node, version);
-        let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
-        let id = RequestId(3);
-        let deadline = core.now + 10 * SEC;
-        core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write().into() });
-        core.await_message(is_request);
-        core.receive(farewell());
-        assert_eq!(core.turn(), [farewell()], "the peer waits for this reply");
-        for _ in 0..100 {
-            assert_eq!(core.turn(), [], "nothing more is sent to a stopping peer");
-        }
-        core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version }]);
-        core.turn();
-        assert_eq!(core.answers, [], "nothing is in doubt");
-        core.inputs.push(Input::Arriving { from: PEER });
-        let PeerMessage::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
-        core.receive(PeerMessage::Answer { id: again, answer: WRITTEN });
-        core.turn();
-        assert_eq!(core.answers, [(id, WRITTEN.into())]);
+    let mut core = Core::start(&[ME, PEER.node], PEER.node);
+    let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
+    let id = RequestId(3);
+    let deadline = core.now + 10 * SEC;
+    core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write().into() });
+    core.await_message(is_request);
+    core.receive(farewell());
+    assert_eq!(core.turn(), [farewell()], "the peer waits for this reply");
+    for _ in 0..100 {
+        assert_eq!(core.turn(), [], "nothing more is sent to a stopping peer");
     }
+    core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1 }]);
+    core.turn();
+    assert_eq!(core.answers, [], "nothing is in doubt");
+    core.inputs.push(Input::Arriving { from: PEER });
+    let PeerMessage::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
+    core.receive(PeerMessage::Answer { id: again, answer: WRITTEN });
+    core.turn();
+    assert_eq!(core.answers, [(id, WRITTEN.into())]);
 }
 
 /// Otherwise the driver could drop a long frame of responses, and still send the short farewell that follows it.
 #[test]
 fn farewell_is_never_sent_in_the_same_turn_as_a_response() {
-    let mut core = stopping_core(6);
+    let mut core = stopping_core();
     let is_unknown_outcome =
         |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 7, answer: Answer::Unknown(_) });
     let turn = (0..10_000)

@@ -50,14 +50,6 @@ fn snapshot_survives_power_cut_after_failed_sync_of_its_directory() {
     assert_eq!(run(plan).failure, None);
 }
 
-/// A node of an older release never starts again after its upgrade. Its idle groups then rightly have no lease.
-#[test]
-fn node_that_dies_during_its_upgrade_still_counts_as_older() {
-    let mut plan = RunPlan::draw(20935);
-    plan.configure(None, Some(true));
-    assert_eq!(run(plan).failure, None);
-}
-
 /// Two leaders hold 10 MB of uncommitted entries, more than their followers' small WALs may take. The followers then
 /// accept one append per round trip, which is slow but must not stop.
 #[test]

@@ -275,11 +275,7 @@ fn starting_core_uses_the_core_count_of_each_peers_newest_process() {
                 cluster.world.input(0, cluster.world.node(0).incarnation, 0, input(peer));
             }
         };
-        deliver(cluster, |peer| Input::PeerUp {
-            peer,
-            cores: 9,
-            version: floe_core::protocol::codec::PROTOCOL_VERSION,
-        });
+        deliver(cluster, |peer| Input::PeerUp { peer, cores: 9 });
         cluster.wait_until_started()?;
         deliver(cluster, |peer| Input::PeerDown { peer });
         load(cluster, cluster.workload.clients.counts.begun + 100)?;

@@ -3,11 +3,10 @@
 
 use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_raft::Nanos;
-use floe_shard::{Liveness, NodeId};
+use floe_shard::NodeId;
 use floe_sim::checker::Violation;
 use floe_sim::cluster::Cluster;
 use floe_sim::plan::RunPlan;
-use floe_sim::plan::older_nodes::OlderNodes;
 use floe_sim::workload::FIRST_PROBE_CLIENT;
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::Crash;
@@ -110,29 +109,5 @@ fn leaders_rebalance_despite_repeated_short_partitions() {
             leader_counts(cluster)
         );
         heal_and_check(cluster).map(|_| ())
-    });
-}
-
-#[test]
-fn cluster_without_support_is_upgraded_node_by_node_under_load() {
-    let plan =
-        |seed| RunPlan { older: OlderNodes::UntilRestart, allows_unknown_outcomes: false, ..plan(seed) };
-    on_plans(plan, |cluster| {
-        load(cluster, 200)?;
-        for node in 0..3 {
-            cluster.world.restart_cleanly(node, MS);
-            cluster.run_for(4 * SEC)?;
-        }
-        await_balanced_leaders(cluster)?;
-        heal_and_check(cluster)?;
-        let is_idle = |cluster: &mut Cluster| {
-            let is_unlisted = |liveness: Liveness| (liveness.retrying, liveness.settling) == (0, 0);
-            cluster
-                .world
-                .multi_rafts()
-                .all(|(_, multi)| multi.quiet_replicas() == 48 && is_unlisted(multi.liveness()))
-        };
-        assert!(cluster.run_until(2 * SEC, is_idle)?, "groups still send heartbeats");
-        cluster.require_idle_leases()
     });
 }

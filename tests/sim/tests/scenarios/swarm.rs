@@ -201,7 +201,7 @@ fn lock_of_a_read_that_timed_out_expires() {
     passes_with_merges(1_799_101_282_000);
 }
 
-/// An older node stays down after its upgrade, so the run does not wait until the other nodes have caught up.
+/// A node stays down after its upgrade, so the run does not wait until the other nodes have caught up.
 #[test]
 fn no_trial_runs_in_a_cluster_that_is_not_known_to_be_quiet() {
     passes_as_shipped(1_799_128_895_543);

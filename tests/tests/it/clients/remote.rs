@@ -4,14 +4,15 @@
 use crate::fixture::{GUARD, floe, start_cluster};
 use floe::remote::Connector;
 use floe::testing::Cluster;
-use floe::transport::{Hello, HelloReply};
+use floe::transport::Hello;
 use floe::{
     Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
 use floe_core::protocol::codec::{Info, encode_info};
+use floe_core::protocol::control::listing::Lookup;
 use std::assert_matches;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -119,37 +120,19 @@ fn remote_client_survives_rolling_restarts() {
 
 #[test]
 fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
-    let cluster = cluster(3);
-    // A fake node of protocol 5, which relays a real node's hello and shard map, but never responds to a request.
-    let fake_node = TcpListener::bind("127.0.0.1:0").unwrap();
-    let real = cluster.address(1).to_owned();
-    let fake_address = fake_node.local_addr().unwrap().to_string();
-    let broken = thread::spawn(move || {
-        let (mut client, _) = fake_node.accept().unwrap();
-        let mut node = TcpStream::connect(real).unwrap();
-        let mut hello = [0; floe::transport::HELLO_LEN];
-        client.read_exact(&mut hello).unwrap();
-        node.write_all(&hello).unwrap();
-        let mut reply = [0; floe::transport::REPLY_LEN];
-        node.read_exact(&mut reply).unwrap();
-        let Ok(HelloReply::Accepted(hello)) = HelloReply::parse(&reply) else { panic!("refused") };
-        client.write_all(&HelloReply::Accepted(Hello { protocol_max: 5, ..hello }).encode()).unwrap();
-        let map_request = encode_info(&Info::AskMap { known: 0 }).unwrap();
-        let mut received_request = vec![0; map_request.len()];
-        client.read_exact(&mut received_request).unwrap();
-        // The map lists only this node, so that the client cannot find another.
-        let map = floe::remote::Connector::default()
-            .ask_map(&node.peer_addr().unwrap().to_string(), GUARD)
-            .unwrap();
-        let alone = floe::MapInfo { nodes: vec![1], addresses: vec!["127.0.0.1:1".into()], ..map };
-        client.write_all(&encode_info(&Info::Map(alone)).unwrap()).unwrap();
-        // Close the connection after the first bytes of a request, which prove that the client has sent it.
-        client.read_exact(&mut [0; 64]).unwrap();
+    let cluster = cluster(1);
+    let proxy = floe_tests::proxy::Proxy::start(&crate::fixture::address(), cluster.address(1)).unwrap();
+    let client = Client::connect(&[proxy.address()]).unwrap().with_timeout(GUARD);
+    client.put_blocking("key", "first").unwrap();
+    proxy.cut(false, true);
+    let lost = client.put("key", "value");
+    crate::fixture::await_that("the write arrives", || {
+        cluster.client(1).get_blocking("key").unwrap().unwrap() == "value"
     });
-    let client = Client::connect(&[fake_address]).unwrap().with_timeout(Duration::from_secs(2));
-    let lost = client.put_blocking("key", "value");
-    assert_eq!(lost, Err(WriteError::OutcomeUnknown(UnknownReason::Disconnected)));
-    broken.join().unwrap();
+    drop(proxy);
+    assert_eq!(lost.wait(), Err(WriteError::OutcomeUnknown(UnknownReason::Disconnected)));
+    drop(cluster);
+    let client = client.with_timeout(Duration::from_secs(2));
     let begun = Instant::now();
     let unsent = client.put_blocking("key", "value");
     assert_eq!(unsent, Err(WriteError::TimedOut));
@@ -177,7 +160,7 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     };
     let shard = floe::ShardId(1);
     let epoch = floe_shard::Epoch { range: 1, membership: 1 };
-    let good = encode_info(&Info::AskMap { known: 0 }).unwrap();
+    let good = Lookup::Members.encode().unwrap();
     let mut corrupted = good.clone();
     *corrupted.last_mut().unwrap() ^= 1;
     let bad = [
@@ -187,7 +170,7 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
             id: 1,
             answer: floe_shard::request::Answer::Done,
         }]),
-        encode_info(&Info::Status(floe::NodeStatus::default())).unwrap(),
+        encode_info(&Info::RetiredAskMap).unwrap(),
         vec![0xFF; 4096],
         corrupted,
     ];
@@ -212,14 +195,7 @@ fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
     // The node counts a client shortly after it accepts the hello, and before it responds to any request. So wait for a
     // response on each connection.
     for mut socket in &held {
-        socket
-            .write_all(
-                &floe_core::protocol::codec::encode_info(&floe_core::protocol::codec::Info::AskMap {
-                    known: 0,
-                })
-                .unwrap(),
-            )
-            .unwrap();
+        socket.write_all(&Lookup::Members.encode().unwrap()).unwrap();
         socket.read_exact(&mut [0]).unwrap();
     }
     let error = Client::connect(&[address]).err().unwrap().to_string();
@@ -242,8 +218,7 @@ fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
 fn idle_clients_do_not_lock_out_administrators() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
-    // These send the same hello as clients of older builds and the commands do, which the node accepts beyond its
-    // limit.
+    // These send the same hello as the commands do, which the node accepts beyond its limit.
     let held: Vec<_> = (0..50).map(|_| connect_raw(address)).collect();
     for socket in &held {
         socket.set_nonblocking(true).unwrap();

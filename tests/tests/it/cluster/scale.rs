@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! cargo build --release -p floe
-//! FLOE_0_2=PATH cargo test --release -p floe-tests --test it scale:: -- --ignored --nocapture --test-threads 1
+//! FLOE_0_6=PATH cargo test --release -p floe-tests --test it scale:: -- --ignored --nocapture --test-threads 1
 //! ```
 
 mod load;
@@ -129,12 +129,12 @@ fn ten_thousand_leaderships_fail_over_within_three_seconds() {
 }
 
 #[test]
-#[ignore = "timed, and needs release 0.2.0"]
-fn upgrade_of_ten_thousand_shards_from_0_2_fails_no_request() {
+#[ignore = "timed, and needs release 0.6.0"]
+fn upgrade_of_ten_thousand_shards_from_0_6_fails_no_request() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
-    nodes.start_together(|| released_floe("FLOE_0_2"));
+    nodes.start_together(|| released_floe("FLOE_0_6"));
     await_leaders(&nodes, SHARDS);
     let failures = under_load(&connect(&nodes), || {
         for node in NODES {

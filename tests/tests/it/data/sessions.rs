@@ -1,9 +1,7 @@
 //! Tests the results that client sessions keep for exactly-once writes: when nodes are killed, when the results expire,
 //! and in a cluster with two releases.
 
-use crate::fixture::{
-    GUARD, Processes, await_settled, await_that, eventually, released_floe, small, temp_dir,
-};
+use crate::fixture::{GUARD, Processes, await_settled, await_that, eventually, small, temp_dir};
 use floe::{BusyReason, Config, Engine, WriteError};
 use std::collections::VecDeque;
 
@@ -71,35 +69,4 @@ fn session_results_survive_restart_and_then_expire() {
     engine.tune(&[("sessions.expire_after", "1s")]).unwrap();
     await_that("all results expire", || engine.metrics().session_bytes == 0);
     assert_eq!(engine.client().exactly_once().add_blocking("count", 1), Ok(1401));
-}
-
-#[test]
-#[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn sessions_expire_only_after_upgrade_is_complete() {
-    let dir = temp_dir();
-    let mut cluster = Processes::prepare(dir.path(), 3, "shards = 1");
-    cluster[3].start_with(released_floe("FLOE_0_2"));
-    for node in 1..=3 {
-        cluster[node].options = "--set sessions.expire_after=1s".into();
-    }
-    cluster[1].with_metrics().start();
-    cluster[2].start();
-    let client = cluster.client();
-    await_settled(&client, 3);
-    let add = |sum| assert_eq!(client.exactly_once().add_blocking("count", 1), Ok(sum));
-    client.admin().transfer_leadership(floe::ShardId(1), floe::NodeId(2)).wait().unwrap();
-    for sum in 1..=20 {
-        add(sum);
-    }
-    // With node 2 down, nothing commits without the older node, which would have stopped at a log entry that expires
-    // sessions.
-    cluster[2].kill();
-    for sum in 21..=40 {
-        add(sum);
-    }
-    cluster[2].start();
-    cluster[3].start();
-    let expired = || cluster[1].page("/metrics").contains("\nfloe_session_bytes 0\n");
-    await_that("all results expire", expired);
-    add(41);
 }

@@ -378,16 +378,19 @@ fn random_bytes_on_node_port_do_not_disrupt_cluster() {
     read_all(&cluster.client(1), b"still here");
 }
 
-/// Connects as core 0 of the node that owns this data directory, and checks that the hello is accepted.
+/// Connects as core 0 of the node that owns this data directory to node 3, and checks that the hello is accepted.
 fn connect_as(dir: &Path, to: &str) -> TcpStream {
     let record = BootRecord::decode(&std::fs::read(dir.join("node.floe")).unwrap()).unwrap();
     let BootRecord { cluster, node, store_uuid, boot_epoch, .. } = record;
     let hello = HelloIdentity { cluster, node, store_uuid, boot_epoch, cores: 1 }.hello(0, 0);
+    let hello = floe::transport::Hello { has_postscript: true, target: NodeId(3), ..hello };
     let mut socket = TcpStream::connect(to).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    socket.write_all(&hello.encode()).unwrap();
     let mut reply = [0; REPLY_LEN];
-    socket.read_exact(&mut reply).unwrap();
+    for part in [&hello.encode()[..], &hello.postscript()] {
+        socket.write_all(part).unwrap();
+        socket.read_exact(&mut reply).unwrap();
+    }
     let reply = HelloReply::parse(&reply).unwrap();
     assert_matches!(reply, HelloReply::Accepted(_));
     socket

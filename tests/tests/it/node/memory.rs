@@ -147,11 +147,15 @@ fn memory_store_rejects_writes_at_its_bound_and_accepts_them_again_after_deletes
         let mutation = Mutation::AddI64 { offset: 900_000, amount: 1 };
         client.write(WriteBatch::new().mutate(format!("counter/{row}"), mutation))
     };
-    let calls = Vec::from_iter((0..2 * MEMORY_MIB).map(mutate));
-    let outcomes = Vec::from_iter(calls.into_iter().map(|call| call.wait().map(drop)));
-    println!("{outcomes:?}");
-    assert!(outcomes.iter().any(Result::is_ok));
-    assert!(outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_full)));
+    // The puts may still fill the memory for logs, in which case a whole burst is rejected for that reason.
+    let mut accepted = 0;
+    eventually(|| {
+        let calls = Vec::from_iter((0..2 * MEMORY_MIB).map(mutate));
+        let errors = Vec::from_iter(calls.into_iter().filter_map(|call| call.wait().err()));
+        accepted += 2 * MEMORY_MIB - errors.len();
+        errors.iter().any(is_full).ok_or(errors)
+    });
+    assert!(accepted > 0);
     cluster.check_peaks("mutations");
 }
 

@@ -19,17 +19,23 @@
 //! snapshots in its WALs. It was killed during transfers between accounts, so its lock tables have staged parts. Its
 //! log has a `CompareAndDelete` that did not match, and gave its row the version in `lease-version`. `backup` is a
 //! backup of that cluster from before the transfers.
+//!
+//! `4212052c.tar.gz` is from the sixth release. `backup` has the same rows and a TTL, and `embedded` is a node without
+//! an address.
+//!
+//! `machines.tar.gz` has two nodes of each release from 0.3 on, with the custom state machine `NamedCounters`, with and
+//! without files. Each has counted to 300 for four keys, through three splits and a merge, and was killed.
 
 use crate::fixture::{
-    GUARD, address, await_cluster, await_settled, await_that, client_of, drain, join, join_at, side_by_side,
+    GUARD, NamedCounters, address, await_cluster, await_settled, drain, join, join_at, side_by_side,
     start_cluster, temp_dir,
 };
+use floe::machine::Machines;
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
-    WriteBatch, WriteError,
+    WriteBatch,
 };
 use floe_tests::ports::free_ports;
-use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -134,16 +140,14 @@ fn assert_has_rows_and_pin(client: &Client) {
 }
 
 #[test]
-fn third_release_cluster_opens_intact_and_keeps_version_until_upgrade_finish() {
+fn third_release_cluster_opens_intact() {
     let temp = unpacked("b15f867.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client();
     let cluster = await_settled(&client, 3);
-    assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::V0_3));
-    client.admin().finish_upgrade().wait().unwrap();
-    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::NEWEST));
     assert_has_rows_and_pin(&client);
 }
 
@@ -159,14 +163,14 @@ fn third_release_backup_restores_into_newest_version_cluster() {
 }
 
 #[test]
-fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features() {
+fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor() {
     let temp = unpacked("891da4f.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client().with_timeout(GUARD);
     let cluster = await_settled(&client, 3);
-    assert_eq!(cluster.version, ClusterVersion::V0_4);
+    assert_eq!(cluster.version, ClusterVersion::NEWEST);
     assert_eq!(cluster.node(4).unwrap().state, floe::NodeState::Gone);
     let ttls = client.admin().ttls_blocking().unwrap();
     assert_eq!(Vec::from_iter(ttls.iter().map(|rule| rule.ttl.as_secs())), [86_400]);
@@ -179,37 +183,6 @@ fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features(
     let events = client.watch_prefix("z/").resume(cursor).into_iter().map(Result::unwrap);
     let events = Vec::from_iter(events.take_while(|event| *event != floe::watch::Event::CaughtUp));
     assert!(format!("{events:?}").contains("after the cursor"), "{events:?}");
-
-    let delete_many_ranges = || {
-        let tx = client.begin();
-        for at in 0..257 {
-            tx.delete_prefix(format!("absent/{at}/"));
-        }
-        tx.commit_blocking()
-    };
-    assert!(delete_many_ranges().unwrap_err().to_string().contains("floe upgrade finish"));
-    // This cluster version allows a large transaction, so the error must not blame its size.
-    for value_bytes in [1, 5 << 20] {
-        let tx = client.begin();
-        tx.put("absent/value", vec![0; value_bytes]);
-        tx.mutate("absent/maximum", Mutation::Max("1".into()));
-        let error = tx.commit_blocking().unwrap_err();
-        assert_matches!(error, TransactError::Write(WriteError::Unavailable(_)));
-    }
-    let mutate = |client: &Client| {
-        client.write_blocking(WriteBatch::new().mutate("absent/key", Mutation::CompareAndDelete("".into())))
-    };
-    assert!(mutate(&client).unwrap_err().to_string().contains("floe upgrade finish"));
-    // No other node would accept it, so a remote client must not keep trying until its deadline.
-    let remote = client_of(&first).with_timeout(GUARD);
-    let began = std::time::Instant::now();
-    assert!(mutate(&remote).unwrap_err().to_string().contains("floe upgrade finish"));
-    assert!(began.elapsed() < GUARD);
-
-    client.admin().finish_upgrade().wait().unwrap();
-    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
-    mutate(&remote).unwrap().written().unwrap();
-    delete_many_ranges().unwrap();
     assert_has_rows_and_pin(&client);
 }
 
@@ -224,26 +197,21 @@ fn fourth_release_backup_can_be_restored() {
 }
 
 #[test]
-fn fifth_release_cluster_resolves_staged_commits_and_keeps_old_mutation_rules() {
+fn fifth_release_cluster_resolves_staged_commits_and_replays_old_mutations() {
     let temp = unpacked("fa894f9a.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
     let others = ["2", "3"].map(|name| join(&dir, name, &first));
     let client = others[1].client().with_timeout(GUARD);
-    assert_eq!(await_settled(&client, 3).version, ClusterVersion::V0_5);
+    assert_eq!(await_settled(&client, 3).version, ClusterVersion::NEWEST);
     assert_has_rows_of_the_fifth_release(&client);
 
     let lease_version = || client.get_versioned_blocking("A/lease").unwrap().unwrap().version;
     let release = WriteBatch::new().mutate("A/lease", Mutation::CompareAndDelete("another".into())).clone();
     let written = std::fs::read_to_string(temp.path().join("lease-version")).unwrap();
     assert_eq!(lease_version().to_string(), written.trim());
-    assert_eq!(client.write_blocking(&release).unwrap().written().unwrap(), lease_version());
-
-    client.admin().finish_upgrade().wait().unwrap();
-    // The node learns of the new version within a second.
-    await_that("the lease keeps its version", || {
-        client.write_blocking(&release).unwrap().written().unwrap() > lease_version()
-    });
+    // A new mutation that changes nothing does not write the row.
+    assert!(client.write_blocking(&release).unwrap().written().unwrap() > lease_version());
     client.admin().compact_blocking(.., |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
 }
@@ -275,9 +243,9 @@ fn assert_has_rows_of_the_fifth_release(client: &Client) {
 
 #[test]
 fn embedded_node_finishes_upgrade_automatically_unless_disabled() {
-    let temp = unpacked("b15f867.tar.gz");
+    let temp = unpacked("4212052c.tar.gz");
     let newest = ClusterVersion::NEWEST;
-    for (finishes, version) in [(false, ClusterVersion::V0_3), (true, newest), (false, newest)] {
+    for (finishes, version) in [(false, ClusterVersion::PREVIOUS), (true, newest), (false, newest)] {
         let engine = Engine::builder(temp.path().join("embedded"))
             .set("finish_upgrade_alone", finishes)
             .open()
@@ -288,6 +256,46 @@ fn embedded_node_finishes_upgrade_automatically_unless_disabled() {
         assert_eq!(client.admin().status().wait().unwrap().version, version);
         assert_eq!(client.get_blocking("sea").unwrap().unwrap(), "water");
     }
+}
+
+#[test]
+fn embedded_node_of_third_release_gets_the_newest_version_even_if_held_back() {
+    let temp = unpacked("b15f867.tar.gz");
+    let engine =
+        Engine::builder(temp.path().join("embedded")).set("finish_upgrade_alone", false).open().unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_eq!(client.get_blocking("sea").unwrap().unwrap(), "water");
+}
+
+#[test]
+fn sixth_release_backup_can_be_restored() {
+    let temp = unpacked("4212052c.tar.gz");
+    let cluster = start_cluster(1, |node| node);
+    let client = cluster.client(1).with_timeout(GUARD);
+    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
+    assert_has_rows_and_pin(&client);
+    assert_has_rows_of_the_fifth_release(&client);
+    assert_eq!(client.admin().ttls_blocking().unwrap().len(), 1);
+}
+
+#[test]
+fn custom_machines_of_every_release_keep_their_state() {
+    let temp = unpacked("machines.tar.gz");
+    let nodes = ["0.3", "0.4", "0.5", "0.6"].map(|release| ["memory", "files"].map(|kind| (release, kind)));
+    side_by_side(nodes.concat(), |(release, kind)| {
+        let dir = temp.path().join(release).join(kind);
+        for count in ["301", "302"] {
+            let machines = Machines::new(|_| NamedCounters::default()).with_splits().with_merges();
+            let machines = if kind == "files" { machines.with_files(dir.join("tally")) } else { machines };
+            let engine = Engine::builder(&dir).state_machine(machines.build()).open().unwrap();
+            let client = engine.client().with_timeout(GUARD).exactly_once();
+            for key in ["a", "h", "p", "x"] {
+                assert_eq!(client.execute_blocking(key, key).unwrap().reply, count, "{key}");
+            }
+            assert_eq!(client.admin().status().wait().unwrap().shards, 3);
+        }
+    });
 }
 
 #[test]

@@ -1,21 +1,27 @@
-//! Tests rolling upgrades from earlier releases.
+//! Tests the rolling upgrade from the previous release, and what older releases are told:
 //!
-//! `FLOE_0_1` to `FLOE_0_6` hold the path of each release's `floe` command. `.ci/release` builds them.
+//! ```sh
+//! FLOE_0_5=$(.ci/release fa894f9a) FLOE_0_6=$(.ci/release 4212052c) \
+//!     cargo test --workspace --test cli --test it upgrade:: -- --ignored
+//! ```
 
 mod rollback;
 
+use super::released::unpacked;
 use crate::fixture::{
-    GUARD, Processes, await_settled, eventually, floe, holds, join_at, released_floe, stdout_of_line,
-    temp_dir, verify_and_overwrite,
+    Processes, await_cluster, await_settled, await_that, client_at, floe, released_floe, temp_dir,
 };
-use crate::tls::Ca;
-use floe::testing::Cluster;
-use floe::{Client, Consistency, ReadError, Tls, WriteBatch, WriteError};
-use std::assert_matches;
-use std::io::Read;
+use floe::ClusterVersion;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::process::Command;
+
+fn previous_release() -> Command {
+    released_floe("FLOE_0_6")
+}
+
+fn older_release() -> Command {
+    released_floe("FLOE_0_5")
+}
 
 /// Grows a cluster of a release from node 1 to three nodes. The options in `bootstrap_options` apply only to node 1's
 /// first start.
@@ -29,160 +35,80 @@ fn grow_cluster(dir: &Path, release: fn() -> Command, bootstrap_options: &str, o
     cluster
 }
 
-#[test]
-#[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
-fn first_release_cluster_survives_rolling_upgrade_and_grows() {
-    let dir = temp_dir();
-    let before = || released_floe("FLOE_0_1");
-    let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
-    for node in 1..=3 {
-        cluster[node].start_with(before());
-    }
-    let addresses = cluster.addresses();
-    let connect = || Client::connect(&addresses).unwrap().with_timeout(GUARD);
-    verify_and_overwrite(&connect(), 0);
-    let authority = Ca::new();
-    for node in 1..=3_u8 {
-        cluster[node.into()].stop();
-        // While node 2 is down, a majority consists of one node of each build.
-        verify_and_overwrite(&connect(), 2 * node - 1);
-        // Node 2 gets no TLS. Node 1 therefore starts handshakes with an earlier build, with this build without TLS,
-        // and with this build with TLS.
-        let Tls { ca, cert, key, .. } = authority.node(node.into());
-        let tls = format!("[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\nrequired = false\n");
-        if node != 2 {
-            cluster.configure(node.into(), &format!("shards = 4\n{tls}"));
-        }
-        cluster[node.into()].start();
-        verify_and_overwrite(&connect(), 2 * node);
-        // Additions must fail until all nodes are upgraded, because an earlier build would treat one as a misrouted
-        // command and skip it.
-        let added =
-            connect().with_timeout(if node < 3 { GUARD / 120 } else { GUARD }).add_blocking("count", 1);
-        assert_eq!(added.ok(), (node == 3).then_some(1));
-    }
-    let newcomer = join_at(dir.path(), "4", &addresses[0]);
-    await_settled(&newcomer.client(), 4);
-    stdout_of_line(&addresses[1], "drain 1");
-    assert_eq!(newcomer.status().shards.len(), 4);
-    verify_and_overwrite(&newcomer.client().with_consistency(Consistency::LinearizableLocal), 7);
-    assert!(stdout_of_line(&addresses[1], "balance").contains("only manually"));
-    stdout_of_line(&addresses[1], "split 0 P");
-    let scan = before().args(["scan", "--endpoints", &addresses[1]]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&scan.stdout).lines().count(), 17, "{scan:?}");
-    let read = before().args(["get", "@", "--endpoints", newcomer.address().unwrap()]).output().unwrap();
-    assert!(read.status.success(), "a client of the earlier build: {read:?}");
+/// Runs a command that must fail, and returns its error output.
+#[track_caller]
+fn failure_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
 }
 
 #[test]
-#[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
-    let dir = temp_dir();
-    let last = || released_floe("FLOE_0_2");
-    let mut cluster = grow_cluster(dir.path(), last, "--set shards=4", "");
-    let addresses = cluster.addresses();
-    let client = cluster.client();
-    // Send both releases' commands through every node, whichever build leads the meta shard.
-    let administer = |round: u8| {
-        await_settled(&client, 3);
-        verify_and_overwrite(&client.exactly_once(), round);
-        for endpoint in &addresses {
-            for (mut command, seconds) in [(floe(), 100), (last(), 200)] {
-                let line = format!("balance --dead-after {seconds} --endpoints {endpoint}");
-                let output = command.args(line.split(' ')).output().unwrap();
-                assert!(output.status.success(), "{line}: {output:?}");
-                assert_eq!(client.admin().status().wait().unwrap().policy.dead_after.as_secs(), seconds);
-            }
-        }
-        for (mut command, key) in [(floe(), "a"), (last(), "b")] {
-            let line = format!("split {key}{round} --endpoints {}", addresses[0]);
-            let output = command.args(line.split(' ')).output().unwrap();
-            assert!(output.status.success(), "{line}: {output:?}");
-        }
-        for mut command in [floe(), last()] {
-            let output = command.args(["tune", "show", "--endpoints", &addresses[0]]).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-        }
-    };
-    administer(0);
-    let across = |client: &Client| client.write_across_blocking(WriteBatch::new().add("1", 1).add("z", 1));
-    for node in 1..=3_u8 {
-        assert_matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_)));
-        assert!(client.with_timeout(GUARD / 20).admin().enable_transactions().wait().is_err());
-        cluster[node.into()].stop();
-        cluster[node.into()].start();
-        administer(node);
-    }
-    stdout_of_line(&addresses[2], "split P");
-    verify_and_overwrite(&client, 4);
-    assert!(across(&client).unwrap_err().to_string().contains("`floe enable transactions`"));
-    stdout_of_line(&addresses[0], "enable transactions");
-    across(&client).unwrap().committed().unwrap();
-    let read = last().args(["get", "z", "--endpoints", &addresses[1]]).output().unwrap();
-    assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the second release: {read:?}");
-    eventually(|| {
-        holds("an old copy", |_| {
-            std::fs::read(cluster[1].data.join("cluster.floe")).unwrap().starts_with(b"floemet3")
-        })
-    });
-    let joined = cluster.add_joining("").command(last()).output().unwrap();
-    assert!(String::from_utf8_lossy(&joined.stderr).contains("has enabled transactions"), "{joined:?}");
-}
-
-#[test]
-#[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn request_unknown_to_older_node_fails_with_its_reason() {
-    let is_named = |why: &str| why.starts_with("node 1 runs an older release");
-    for release in ["FLOE_0_1", "FLOE_0_2"] {
+#[ignore = "needs two releases: see the header"]
+fn cluster_below_the_previous_version_is_upgraded_only_as_a_whole() {
+    for running in [older_release as fn() -> Command, previous_release] {
         let dir = temp_dir();
-        let mut cluster = Processes::prepare(dir.path(), 1, "shards = 1");
-        cluster[1].start_with(released_floe(release));
-        let remote = cluster.client();
-        remote.put_blocking("a", "1").unwrap();
-        let impatient = remote.with_timeout(Duration::from_secs(1));
-        let read = impatient.query_blocking("a", "b");
-        assert_matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why));
-        if release == "FLOE_0_1" {
-            let written = impatient.execute_blocking("a", "b");
-            assert_matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why));
-        } else {
-            let forwarded = join_at(dir.path(), "2", &cluster[1].address).client().query_blocking("a", "b");
-            assert_matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why));
+        let mut cluster = grow_cluster(dir.path(), older_release, "", "");
+        let address = cluster[1].address.clone();
+        assert!(
+            older_release().args(["put", "ice", "floe", "--endpoints", &address]).status().unwrap().success()
+        );
+        for node in 1..=3 {
+            cluster[node].start_with(running());
         }
+
+        // Neither an upgraded node nor a new one starts, and the former can still go back.
+        cluster[3].stop();
+        let refusal = "runs a release before 0.6, or has not finished its upgrade: stop all nodes";
+        assert!(failure_of(&mut cluster[3].command(floe())).contains(refusal));
+        assert!(failure_of(&mut cluster.add_joining("").command(floe())).contains(refusal));
+        cluster[3].start_with(running());
+
+        cluster.kill(&[1, 2, 3]);
+        cluster[1].start();
+        cluster[2].start();
+        let client = client_at(&address);
+        await_cluster(&client, |status| status.version == ClusterVersion::NEWEST);
+        assert_eq!(client.get_blocking("ice").unwrap().unwrap(), "floe");
+
+        // A node that was left behind is told what to do, and catches up once it is upgraded.
+        cluster[3].start_with(running());
+        await_that("node 3 is rejected", || {
+            cluster[3].log().contains("runs release 0.7") || cluster[3].log().contains("upgrade it")
+        });
+        cluster[3].start();
+        await_settled(&client, 3);
+        cluster[3].stop();
+        assert!(failure_of(&mut cluster[3].command(running())).contains("its format version is 5"));
     }
 }
 
 #[test]
-#[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn older_client_scanning_across_merge_gets_all_rows_or_upgrade_hint() {
-    for release in ["FLOE_0_1", "FLOE_0_2"] {
-        let cluster = Cluster::start_with(1, |_, node| node.set("shards", "1")).unwrap();
-        let client = cluster.client(1).with_timeout(GUARD);
-        client.admin().split_all_blocking(&["m", "t"]).unwrap();
-        // The first rows fill the pipe, so the scan blocks there and keeps its shard map from before the merge.
-        let keys = Vec::from_iter((10..50).map(|row| format!("a{row}")).chain(["n".into(), "x".into()]));
-        for key in keys.iter() {
-            client.put_blocking(key, vec![b'v'; 200 << 10]).unwrap();
-        }
-        let scan = || {
-            let mut command = released_floe(release);
-            command
-                .args(["scan", "--endpoints", cluster.address(1)])
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped());
-            command.spawn().unwrap()
-        };
-        let mut early = scan();
-        early.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        client.admin().merge_blocking("t").unwrap();
-        for (process, may_fail) in [(early, true), (scan(), false)] {
-            let Output { status, stdout, stderr } = process.wait_with_output().unwrap();
-            let [rows, why] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-            if status.success() {
-                assert_eq!(rows.lines().count(), keys.len(), "{release}");
-            } else {
-                assert!(may_fail && why.contains("a release with protocol 6"), "{release}: {why}");
-            }
-        }
+#[ignore = "needs release 0.5: see the header"]
+fn older_client_and_older_cluster_are_told_what_to_upgrade() {
+    let dir = temp_dir();
+    let mut cluster = Processes::new(dir.path());
+    cluster.add("--new").start();
+    cluster.add("--new").start_with(older_release());
+    let get = |mut program: Command, node: usize| {
+        failure_of(program.args(["get", "key", "--endpoints", &cluster[node].address]))
+    };
+    let message = get(older_release(), 1);
+    assert!(message.contains("serves clients from release 0.6 on: upgrade the client"), "{message}");
+    let message = get(floe(), 2);
+    assert!(message.contains("runs a release before 0.6: upgrade the cluster"), "{message}");
+}
+
+#[test]
+#[ignore = "needs the previous release: see the header"]
+fn embedded_node_that_is_held_back_can_return_to_the_previous_release() {
+    let temp = unpacked("4212052c.tar.gz");
+    let dir = temp.path().join("embedded");
+    let verify = || previous_release().args(["wal", "verify"]).arg(&dir).output().unwrap();
+    for finishes in [false, true] {
+        let engine = floe::Engine::builder(&dir).set("finish_upgrade_alone", finishes).open().unwrap();
+        engine.client().put_blocking("ice", "berg").unwrap();
+        engine.shutdown();
+        assert_eq!(verify().status.success(), !finishes, "{:?}", verify());
     }
 }

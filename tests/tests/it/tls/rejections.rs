@@ -52,6 +52,10 @@ fn exchange(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<Hello
     let mut reply = [0; REPLY_LEN];
     stream.write_all(&hello.encode())?;
     stream.read_exact(&mut reply)?;
+    if hello.has_postscript {
+        stream.write_all(&hello.postscript())?;
+        stream.read_exact(&mut reply)?;
+    }
     Ok(HelloReply::parse(&reply).unwrap())
 }
 
@@ -168,7 +172,8 @@ fn node_certificate_cannot_impersonate_another_node() {
         "the certificate of node 2 can't speak as node 1",
     );
     // Under its own id, the node passes the certificate check and is rejected only for its store id.
-    target.assert_rejects_hello(&second, &hello_of(2), RefusalCode::OtherStore, "a different data directory");
+    let own = Hello { has_postscript: true, target: NodeId(3), ..hello_of(2) };
+    target.assert_rejects_hello(&second, &own, RefusalCode::OtherStore, "a different data directory");
     assert!(
         error_from_impostor(&second, 1, &target.app)
             .contains("the certificate of node 2 can't speak as node 1")
@@ -219,11 +224,10 @@ fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     let target = Target::new(2);
     let message = Client::connect(&[target.address()]).err().unwrap().to_string();
     assert!(message.contains("accepts only TLS: a command needs --ca, --cert and --key"), "{message}");
-    let released = Hello { protocol_max: 1, ..Hello::of_client(0) };
-    for (hello, wanted) in [(hello_of(1), RefusalCode::Tls), (released, RefusalCode::Version)] {
+    for hello in [hello_of(1), Hello::of_client(0)] {
         let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();
         let HelloReply::Refused { code, text } = &reply else { panic!("{reply:?}") };
-        assert!(*code == wanted && text.ends_with("`[tls]`"), "{reply:?}");
+        assert!(*code == RefusalCode::Tls && text.ends_with("`[tls]`"), "{reply:?}");
     }
     target.assert_still_serves();
 }

@@ -12,7 +12,6 @@ use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
-use floe_core::compat::v5;
 use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
@@ -241,18 +240,16 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
     }
 }
 
-/// Sends a request to the placement driver that the client API never sends, in the encoding of older clients.
+/// Sends a request to the placement driver that the client API never sends.
 fn send_meta_request(
     engine: &Engine,
     files: &Tls,
     question: &MetaRequest,
 ) -> Result<ControlReply, ControlError> {
-    let asked = ControlRequest::Meta(question.clone());
-    let request =
-        ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
-    let response = exchange(engine, files, &frame_of(v5::encode(request, NodeId(0)).unwrap()));
-    match codec::decode_client_batch(response).unwrap().messages.remove(0).into_message() {
-        Some(PeerMessage::Answer { answer, .. }) => v5::decode_reply(&asked, &answer),
+    let request = ControlRequest::Meta(question.clone());
+    let message = ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request };
+    match ControlMessage::decode(&exchange(engine, files, &message.encode().unwrap())) {
+        Ok(ControlMessage::Reply(_, reply)) => reply,
         other => panic!("{other:?}"),
     }
 }

@@ -178,27 +178,17 @@ fn delete_command_validates_range_and_clears_it_for_restore() {
 }
 
 #[test]
-fn backup_and_restore_keep_old_format_until_upgrade_is_finished() {
+fn unfinished_backup_in_format_1_starts_over_in_the_current_format() {
     let temp = crate::releases::released::unpacked("b15f867.tar.gz");
-    let options = Options::default();
-    let theirs = temp.path().join("backup");
-    let ours = temp.path().join("ours");
-    let builder = floe::Engine::builder(temp.path().join("embedded"));
-    let engine = builder.set("finish_upgrade_alone", false).open().unwrap();
-    let client = engine.client().with_timeout(GUARD);
-    client.delete_range_blocking(..).unwrap();
-    let done = backup::restore(&client, &theirs, &options, |_| {}).unwrap();
-    assert!(done.taken_at.is_none() && done.warnings.concat().contains("floe upgrade finish"), "{done:?}");
-    assert!(client.get_versioned_blocking("count").unwrap().unwrap().version < 1_000_000);
+    let dir = temp.path().join("backup");
+    let manifest = std::fs::read_to_string(dir.join("manifest")).unwrap();
+    std::fs::write(dir.join("unfinished"), &manifest[..manifest.rfind("file\t").unwrap()]).unwrap();
+    std::fs::remove_file(dir.join("manifest")).unwrap();
 
-    interrupt_at("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
-    let taken_at = backup::create(&client, &ours, &options, |_| {}).unwrap().taken_at.unwrap();
-    assert_eq!(backup::verify(&ours, |_| {}).unwrap().taken_at, Some(taken_at));
-    let shape_and_rows = |dir: &Path| {
-        let manifest = std::fs::read_to_string(dir.join("manifest")).unwrap();
-        let shape = |line: &str| (line.split('\t').next().unwrap().to_owned(), line.split('\t').count());
-        let files = (1..).map_while(|at| std::fs::read_to_string(dir.join(format!("{at:06}.tsv"))).ok());
-        (std::collections::BTreeSet::from_iter(manifest.lines().map(shape)), String::from_iter(files))
-    };
-    assert_eq!(shape_and_rows(&ours), shape_and_rows(&theirs));
+    let engine = floe::Engine::builder(temp.path().join("node")).open().unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    client.put_blocking("ice", "floe").unwrap();
+    backup::create(&client, &dir, &Options::default(), |_| {}).unwrap();
+    assert_eq!(backup::verify(&dir, |_| {}).unwrap().rows, 1);
+    assert!(dir.join("000001.rows.zst").exists() && !dir.join("000001.tsv").exists());
 }

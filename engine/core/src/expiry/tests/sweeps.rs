@@ -1,8 +1,8 @@
 //! Tests of sweeps against a model of one shard. The model applies the batches in flight only once the sweep blocks
 //! on them, so the tests can count round trips.
 
+use crate::expiry::sweep::sweep_slice;
 use crate::expiry::tasks::Sweep;
-use crate::expiry::{ExpiryTask, Sweeper};
 use crate::op::{Op, Reply};
 use crate::routing::port::MS;
 use crate::routing::routing_table::RoutingTable;
@@ -128,8 +128,21 @@ fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<R
     let shard = Arc::new(Shard { routing_table, state: Mutex::default() });
     shard.state.lock().put(0..ROWS);
     let sweep = Arc::new(Sweep::new(OLD, window));
-    let task = ExpiryTask::Sweep(KeyRange::all().into(), Sweeper::PlacementDriver, Arc::downgrade(&sweep));
-    spawn(task.run(shard.clone()));
+    // Run one slice after another, as the placement driver's requests would.
+    let slices = {
+        let (shard, sweep) = (shard.clone(), sweep.clone());
+        async move {
+            let mut rest = Some(KeyRange::all());
+            while let Some(range) = rest.clone() {
+                rest = sweep_slice(&*shard, range.clone(), &Arc::downgrade(&sweep)).await;
+                if rest.as_ref() == Some(&range) {
+                    break;
+                }
+            }
+            _ = sweep.rest.set(rest.map(Span::from));
+        }
+    };
+    spawn(slices);
     let mut round_trips = 0;
     let mut batches = 0;
     while sweep.rest.get().is_none() {

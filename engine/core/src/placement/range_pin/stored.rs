@@ -1,8 +1,7 @@
 //! The archived form of a [`RangePin`], in the registry and on the wire.
 //!
 //! The released layout has no field for the preferred leader's label. That label is therefore appended to `labels`
-//! with the prefix `leader,`, which is unambiguous because a label cannot contain a comma. An older client passes
-//! it through unchanged, and an older placement driver rejects it.
+//! with the prefix `leader,`, which is unambiguous because a label cannot contain a comma.
 
 use super::RangePin;
 use rkyv::rancor::Fallible;

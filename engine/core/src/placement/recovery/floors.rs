@@ -11,10 +11,8 @@
 //! | versions, by a recovery | the plan's `number` | the versions of the meta shard, which its leader raises |
 //! | versions, by a restore | the versions of the meta shard | |
 //!
-//! Release 0.4 stores all of these too, so a recovery needs no new format and also works during an upgrade.
-//!
-//! The survivors may have been cut off from the meta shard during a restore, and release 0.4 recorded no restores. A
-//! restore normally takes its versions from the wall clock, so a recovery never continues below the wall clock either.
+//! The survivors may have been cut off from the meta shard during a restore, and so have no record of it. A restore
+//! normally takes its versions from the wall clock, so a recovery never continues below the wall clock either.
 
 use floe_raft::{Nanos, if_planted};
 use floe_shard::Descriptor;

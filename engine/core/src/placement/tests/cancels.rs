@@ -106,21 +106,6 @@ fn split_committed_despite_cancel_stays_pending_until_child_reports() {
 }
 
 #[test]
-fn split_cancel_is_rejected_while_a_node_runs_an_earlier_release() {
-    let mut cluster = with_idle_leader();
-    cluster.split(&[b"m"]);
-    cluster.placement_driver.releases.0 = [(NodeId(3), ClusterVersion::V0_2)].into();
-    let before = cluster.registry.clone();
-    assert!(
-        change_at(&mut cluster, Change::Cancel(1))
-            .unwrap_err()
-            .to_string()
-            .contains("node 3 runs an earlier release")
-    );
-    assert_eq!(cluster.registry, before);
-}
-
-#[test]
 fn blocked_splits_do_not_delay_other_splits() {
     for is_led in [false, true] {
         let mut cluster = TestCluster::new(32, &[""; 2]);

@@ -84,7 +84,11 @@ fn reply_to_split_with_many_keys_is_paginated() {
     loop {
         let reply = cluster
             .placement_driver
-            .answer(cluster.now, &MetaRequest::Split(keys.clone()), &mut cluster.registry)
+            .answer(
+                cluster.now,
+                &MetaRequest::SplitAt(Some(cluster.registry.version), keys.clone()),
+                &mut cluster.registry,
+            )
             .unwrap();
         assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
         let MetaReply::Ranges(next, shards) = reply else { panic!("{reply:?}") };

@@ -1,59 +1,50 @@
-//! Tests of when the cluster version is raised.
+//! Tests of when the cluster version is raised, and of the peers that each version admits.
 
 use super::*;
-use crate::features::ProtocolVersion;
-
-fn with_third_node_on(cluster: &mut TestCluster, release: ClusterVersion) -> ClusterVersion {
-    cluster.placement_driver.releases.0 = [(NodeId(2), ClusterVersion::NEWEST), (NodeId(3), release)].into();
-    cluster.run(5).version
-}
+use crate::protocol::codec::PROTOCOL_VERSION;
+use ClusterVersion as V;
 
 #[test]
 fn finish_upgrade_needs_all_nodes_up_on_newest_release() {
     let mut cluster = TestCluster::new(1, &["", ""]);
-    for (release, silent) in
-        [(ClusterVersion::UNKNOWN, None), (ClusterVersion::V0_3, None), (ClusterVersion::NEWEST, Some(3))]
-    {
+    cluster.registry.cluster_version = V::PREVIOUS;
+    for (release, silent) in [(V::UNKNOWN, None), (V::PREVIOUS, None), (V::NEWEST, Some(3))] {
         cluster.silent = silent.into_iter().collect();
-        with_third_node_on(&mut cluster, release);
+        cluster.placement_driver.releases = [(NodeId(2), V::NEWEST), (NodeId(3), release)].into();
+        cluster.run(5);
         assert!(cluster.change(Change::FinishUpgrade).unwrap_err().to_string().contains("needs node 3"));
     }
     cluster.silent.clear();
-    assert!(cluster.run(5).version < ClusterVersion::NEWEST);
-    assert_eq!(cluster.registry.check_accepts_release(ClusterVersion::V0_3), Ok(()));
+    assert_eq!(cluster.run(5).version, V::PREVIOUS);
     cluster.change(Change::FinishUpgrade).unwrap();
-    let stored = Registry::decode(&cluster.registry.encode()).unwrap();
-    assert_eq!((stored.cluster_version(), stored.transactions), (ClusterVersion::NEWEST, Transactions::On));
-    assert!(
-        stored
-            .check_accepts_release(ClusterVersion::V0_3)
-            .unwrap_err()
-            .to_string()
-            .contains("runs release 0.3")
-    );
+    assert_eq!(Registry::decode(&cluster.registry.encode()).unwrap().cluster_version(), V::NEWEST);
 }
 
 #[test]
-fn new_cluster_gets_newest_version_unless_a_founder_ran_an_earlier_release() {
-    for (first, rises) in [(ClusterVersion::UNKNOWN, true), (ClusterVersion::V0_3, false)] {
-        let mut cluster = TestCluster::new(1, &["", ""]);
-        cluster.registry.is_new = true;
-        assert!(with_third_node_on(&mut cluster, first) < ClusterVersion::NEWEST);
-        assert_eq!(with_third_node_on(&mut cluster, ClusterVersion::NEWEST) == ClusterVersion::NEWEST, rises);
+fn previous_release_is_accepted_only_at_exactly_its_version() {
+    let registry = TestCluster::new(1, &[]).registry;
+    for version in [None, Some(V::UNKNOWN), Some(V::V0_5), Some(V::PREVIOUS), Some(V::NEWEST)] {
+        let copy = version.map(|cluster_version| Registry { cluster_version, ..registry.clone() });
+        let state = ClusterState::new(setup(1), copy);
+        let accepted =
+            [V::V0_5, V::PREVIOUS, V::NEWEST].map(|release| state.check_accepts_release(release).is_ok());
+        assert_eq!(accepted, [false, version == Some(V::PREVIOUS), true], "{version:?}");
     }
 }
 
 #[test]
-fn new_cluster_with_0_4_founder_stays_at_version_0_4() {
-    let mut cluster = TestCluster::new(1, &["", ""]);
-    cluster.registry.is_new = true;
-    assert_eq!(with_third_node_on(&mut cluster, ClusterVersion::V0_4), ClusterVersion::V0_4);
-    assert_eq!(with_third_node_on(&mut cluster, ClusterVersion::NEWEST), ClusterVersion::V0_4);
+fn version_below_the_previous_release_jumps_to_the_newest() {
+    let registry = TestCluster::new(1, &[]).registry;
+    let upgraded =
+        |cluster_version| Some(Registry { cluster_version, ..registry.clone() }.upgraded()?.cluster_version);
+    let all = [V::UNKNOWN, V::V0_5, V::PREVIOUS, V::NEWEST].map(upgraded);
+    assert_eq!(all, [Some(V::NEWEST), Some(V::NEWEST), None, None]);
 }
 
 #[test]
 fn registry_of_later_cluster_version_fails_to_decode() {
+    assert_eq!(V::of_protocol(PROTOCOL_VERSION), V::NEWEST);
     let mut registry = TestCluster::new(1, &[]).registry;
-    registry.raise_to(ClusterVersion::of_protocol(ProtocolVersion(ProtocolVersion::NEWEST.0 + 1)));
+    registry.cluster_version = V::of_protocol(PROTOCOL_VERSION + 1);
     assert_eq!(Registry::decode(&registry.encode()), None);
 }

@@ -7,7 +7,6 @@
 use super::archive::frame_head;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN};
-use crate::features::{Feature, ProtocolVersion};
 use crate::protocol::codec::OutFrame;
 use bytes::Bytes;
 use floe_os::throttled;
@@ -32,10 +31,10 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
     encoder.finish()
 }
 
-/// Like [`encode`], but in the newest format, as a core encodes for a peer of the same build.
+/// Like [`encode`], but with short rows, as a core encodes for its peers.
 pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
     let mut encoder = Encoder::default();
-    encoder.set_version(ProtocolVersion::NEWEST, true);
+    encoder.use_short_rows(true);
     encoder.push_batch(batch);
     encoder.finish()
 }
@@ -123,7 +122,7 @@ pub struct Encoder {
     planned_bytes: usize,
     /// The frames that have already been completed.
     finished_frames: OutFrame,
-    /// Whether the receiver understands [`ShortRow`]s.
+    /// Whether the receiver is a core, and so accepts [`ShortRow`]s.
     may_shorten: bool,
     /// The number of rows that a frame must have before short rows are used.
     full_rows_first: usize,
@@ -134,9 +133,9 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Encodes for a receiver with this protocol version. By default, every version can read the frames.
-    pub(crate) fn set_version(&mut self, version: ProtocolVersion, has_fast_path: bool) {
-        self.may_shorten = version.has(Feature::CompactAppends);
+    /// Encodes appends and acknowledgements in their short form from now on.
+    pub(crate) fn use_short_rows(&mut self, has_fast_path: bool) {
+        self.may_shorten = true;
         self.full_rows_first = if has_fast_path { 0 } else { FULL_ROWS_FIRST };
     }
 

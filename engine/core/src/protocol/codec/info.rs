@@ -1,8 +1,5 @@
-//! Info frames (kind 1), in which a client asks a node for the shard map or for its status. The types of the
-//! responses are also part of the public API.
-//!
-//! Here the whole map or status must fit into one frame. From protocol 6 on, clients fetch them in pages instead
-//! (`control/listing.rs`).
+//! Info frames (kind 1), with which a client asks a node to forget another node's directory id. This module also has
+//! the status of a node and its shard map, which clients fetch in pages (`control/listing.rs`).
 
 use super::{CodecError, FrameKind, decode_archive, encode_archive};
 use floe_shard::Descriptor;
@@ -11,22 +8,16 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A client's request about the node itself, or the node's response.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Info {
-    /// Asks for the cluster's members and the shard map.
-    AskMap {
-        /// The version of the map that the client has, or 0 if it has none.
-        known: u64,
-    },
-    /// Asks for the node's status.
-    AskStatus,
+    /// The retired variants keep the numbers of the others, and the size of the type.
+    RetiredAskMap,
+    RetiredAskStatus,
     /// Reports that another node has lost its data directory, and should be accepted with a new one.
     ForgetStore {
         /// The node.
         node: u64,
     },
-    /// The response to `AskMap`.
-    Map(MapInfo),
-    /// The response to `AskStatus`.
-    Status(NodeStatus),
+    RetiredMap([u64; 6]),
+    RetiredStatus,
     /// The response to `ForgetStore`.
     Forgotten {
         /// Why the old directory id was kept. It is empty if the id was forgotten.
@@ -35,7 +26,7 @@ pub enum Info {
 }
 
 /// The cluster's nodes and shards, as known to one node.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapInfo {
     /// The numbers of all nodes.
     pub nodes: Vec<u64>,
@@ -43,8 +34,7 @@ pub struct MapInfo {
     pub addresses: Vec<String>,
     /// A hash of the shards' ids and range epochs, which changes when shards split or merge. It is never 0.
     pub version: u64,
-    /// The encoded descriptors of all shards, in key order. The list is empty if the client already has this
-    /// version.
+    /// The encoded descriptors of all shards, in key order.
     pub shards: Vec<Vec<u8>>,
     /// The node that leads each shard, in key order, or 0 if the leader is unknown.
     pub leaders: Vec<u64>,
@@ -137,7 +127,6 @@ pub struct ReplicaStatus {
 
 pin! {
     ArchivedInfo = 56, 8;
-    ArchivedMapInfo = 48, 8;
     ArchivedNodeStatus = 40, 8;
     ArchivedCoreStatus = 56, 8;
     ArchivedReplicaStatus = 120, 8;
@@ -162,29 +151,8 @@ mod tests {
     use crate::protocol::codec::{HEADER_LEN, check_body, parse_client_header, parse_header};
     use rkyv::util::AlignedVec;
 
-    fn infos() -> [Info; 6] {
-        let core = CoreStatus { runs: true, log_disk_bytes: 1, busy: 2, ..CoreStatus::default() };
-        let replica = ReplicaStatus {
-            shard: 3,
-            core: 4,
-            fault: "broken".into(),
-            voters: vec![5, 6],
-            ..Default::default()
-        };
-        let cores = vec![core; 2];
-        let shards = vec![replica; 3];
-        let map = MapInfo {
-            nodes: vec![1, 2],
-            addresses: vec!["one:1".into(), "two:2".into()],
-            version: 9,
-            shards: vec![vec![1, 2, 3], Vec::new()],
-            leaders: vec![0, 2],
-            replication: 3,
-        };
-        let status = NodeStatus { node: 5, boot_epoch: 6, uptime_ms: 7, cores, shards };
-        let forget = Info::ForgetStore { node: 8 };
-        let forgotten = Info::Forgotten { refusal: "it is a member".into() };
-        [Info::AskMap { known: 3 }, Info::AskStatus, Info::Map(map), Info::Status(status), forget, forgotten]
+    fn infos() -> [Info; 2] {
+        [Info::ForgetStore { node: 8 }, Info::Forgotten { refusal: "it is a member".into() }]
     }
 
     fn aligned(bytes: &[u8]) -> AlignedVec {
@@ -224,6 +192,6 @@ mod tests {
                 }
             }
         }
-        assert!(rejected > 100, "only {rejected} corrupted bodies were rejected");
+        assert!(rejected > 10, "only {rejected} corrupted bodies were rejected");
     }
 }

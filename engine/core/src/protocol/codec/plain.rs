@@ -1,18 +1,17 @@
 //! The fast path for *plain* messages: gets, writes and their successful responses. These make up most of the
 //! traffic between clients and nodes.
 //!
-//! On the wire they are short rows of 24 bytes, or ordinary rows of 120 bytes for a receiver before protocol 8 and for
-//! a request whose numbers are too large. In memory they take a third of the space of a
+//! On the wire they are short rows of 24 bytes, or ordinary rows of 120 bytes for a request whose numbers are too
+//! large. In memory they take a third of the space of a
 //! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no separate allocation.
 //!
-//! From protocol 9 on, a transaction's get of one key is a short row too, and so is a response without a lock. Any
+//! A transaction's get of one key is a short row too, and so is a response without a lock. Any
 //! other response to it comes in a control frame, like those to the transaction's other requests.
 
 use super::archive::frame_head;
 use super::encode::wire_consistency;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
-use crate::features::{Feature, ProtocolVersion};
 use crate::op::Op;
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -114,11 +113,9 @@ impl From<PlainAnswer> for Answer {
 }
 
 /// Encodes plain requests or responses into frames, one at a time. It copies every payload, so payloads must be
-/// shorter than [`COPY_BYTES_MAX`]. By default, every protocol version can read the frames.
+/// shorter than [`COPY_BYTES_MAX`].
 #[derive(Default)]
 pub struct PlainFrames {
-    /// Whether the receiver understands short rows.
-    may_shorten: bool,
     /// The buffers of the completed frames.
     parts: Vec<Bytes>,
     /// The rows of the open frame, and the lengths of the payloads of its full-size rows.
@@ -134,11 +131,6 @@ pub struct PlainFrames {
 }
 
 impl PlainFrames {
-    /// Creates an encoder for a receiver with this protocol version.
-    pub fn new(version: ProtocolVersion) -> Self {
-        Self { may_shorten: version.has(Feature::CompactClientRows), ..Self::default() }
-    }
-
     /// The number of messages added.
     pub fn len(&self) -> usize {
         self.len
@@ -155,19 +147,12 @@ impl PlainFrames {
         if has_payloads {
             self.payloads.reserve((messages * bytes.next_multiple_of(8)).min(RESERVED_BYTES_MAX));
         }
-        if self.may_shorten {
-            self.expected_rows = messages;
-        } else {
-            self.rows.reserve(messages);
-            self.lens.reserve(if has_payloads { messages } else { 0 });
-        }
+        self.expected_rows = messages;
     }
 
     /// Adds a client's request.
     pub fn request(&mut self, id: u64, remaining_ns: Nanos, request: PlainRequest, payload: &[u8]) {
-        if self.may_shorten
-            && let Some(row) = short_request(id, remaining_ns, request, payload)
-        {
+        if let Some(row) = short_request(id, remaining_ns, request, payload) {
             return self.push_short_request(row, payload);
         }
         let request = match request {
@@ -179,8 +164,7 @@ impl PlainFrames {
         self.push_full(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
     }
 
-    /// Adds a transaction's get for a receiver with [`Feature::UnlockedGets`]. Returns false, and adds nothing, if it
-    /// does not fit a short row.
+    /// Adds a transaction's get. Returns false, and adds nothing, if it does not fit a short row.
     pub fn unlocked_get(&mut self, id: u64, remaining_ns: Nanos, get: UnlockedGet, key: &[u8]) -> bool {
         if key.len() >= COPY_BYTES_MAX {
             return false;
@@ -206,23 +190,15 @@ impl PlainFrames {
 
     /// Adds the response to a write.
     pub fn written(&mut self, id: u64, version: u64) {
-        if self.may_shorten {
-            return self.push_short_answer(ShortAnswer { id, version, kind: ShortAnswerKind::Written }, &[]);
-        }
-        self.push_full(WireMessage::Answer { id, answer: WireAnswer::Written { version } }, None);
+        self.push_short_answer(ShortAnswer { id, version, kind: ShortAnswerKind::Written }, &[]);
     }
 
     /// Adds the response to a get, which has found a version and a value, or nothing.
     pub fn value(&mut self, id: u64, found: Option<(u64, &[u8])>) {
-        if self.may_shorten {
-            let (version, value) = found.unwrap_or_default();
-            let len = value.len() as u16;
-            let kind =
-                if found.is_some() { ShortAnswerKind::Value { len } } else { ShortAnswerKind::NoValue };
-            return self.push_short_answer(ShortAnswer { id, version, kind }, value);
-        }
-        let answer = found.map_or(WireAnswer::NoValue, |(version, _)| WireAnswer::Value { version });
-        self.push_full(WireMessage::Answer { id, answer }, found.map(|(_, value)| value));
+        let (version, value) = found.unwrap_or_default();
+        let len = value.len() as u16;
+        let kind = if found.is_some() { ShortAnswerKind::Value { len } } else { ShortAnswerKind::NoValue };
+        self.push_short_answer(ShortAnswer { id, version, kind }, value);
     }
 
     #[inline]

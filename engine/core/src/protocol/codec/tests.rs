@@ -454,15 +454,6 @@ fn short_rows_round_trip_and_save_space() {
 }
 
 #[test]
-fn peer_of_protocol_6_gets_no_short_rows() {
-    let batch = BatchGenerator::new(1).busy_batch();
-    let mut encoder = Encoder::default();
-    encoder.set_version(ProtocolVersion(6), true);
-    encoder.push_batch(&batch);
-    assert_eq!(flatten(&encoder.finish()), flatten(&encode(&batch)));
-}
-
-#[test]
 fn reused_encoder_produces_the_same_bytes_as_a_new_one() {
     let mut encoder = Encoder::default();
     for seed in 1..=300 {

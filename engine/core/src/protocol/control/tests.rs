@@ -1,10 +1,8 @@
-//! Tests of control messages, both in their own frames and in the encoding for peers up to protocol 5.
+//! Tests of control messages.
 
 use super::*;
-use crate::compat::v5;
 use crate::placement::{Change, NodeInfo};
 use crate::protocol::codec::{HEADER_LEN, check_body, parse_client_header};
-use floe_shard::{Answer, Consistency, NodeId, PeerMessage, Query, Refusal, Request, ShardId, Versioned};
 use rkyv::util::AlignedVec;
 
 fn tune() -> ControlRequest {
@@ -62,45 +60,4 @@ fn control_messages_round_trip_and_corruption_never_panics() {
             }
         }
     }
-}
-
-#[test]
-fn requests_and_replies_round_trip_in_the_protocol_5_encoding() {
-    for (original, reply) in exchanges() {
-        let sent = v5::encode(request(original.clone()), NodeId(1));
-        let Some(PeerMessage::Request { request, .. }) = sent else { panic!("{sent:?}") };
-        assert_eq!(v5::decode_request(&request), Some(Ok(original.clone())));
-        assert_eq!(v5::decode_reply(&original, &v5::encode_reply(reply.clone())), reply);
-    }
-}
-
-#[test]
-fn bootstrap_messages_match_the_encoding_of_older_nodes() {
-    let id = u64::MAX - 1;
-    let query = Query::Get { key: "".into() };
-    let read = Request::Read { shard: ShardId(0), range_epoch: 0, query, consistency: Consistency::ANY_AGE };
-    let original = PeerMessage::Request { id, origin: NodeId(1), remaining_ns: 2, request: read };
-    assert_eq!(v5::encode(request(ControlRequest::Bootstrap), NodeId(1)).as_ref(), Some(&original));
-    let founding = ControlMessage::Request { id, remaining_ns: 2, request: ControlRequest::Bootstrap };
-    assert_eq!(v5::decode(&original, |_| false), Some(founding));
-    let reply = |stage, digest| ControlMessage::Reply(id, Ok(ControlReply::Bootstrap(stage, digest)));
-    let response = PeerMessage::Answer {
-        id,
-        answer: Answer::Value(Some(Versioned { version: 7, value: "founded".into() })),
-    };
-    assert_eq!(v5::encode(reply(BootstrapStage::Joined, Some(7)), NodeId(1)).as_ref(), Some(&response));
-    assert_eq!(v5::decode(&response, |_| false), Some(reply(BootstrapStage::Bootstrapped, Some(7))));
-    let first_release =
-        PeerMessage::Answer { id, answer: Answer::Refused(Refusal::NoSuchShard { shard: ShardId(0) }) };
-    assert_eq!(v5::decode(&first_release, |_| false), Some(reply(BootstrapStage::Bootstrapped, None)));
-}
-
-#[test]
-fn request_unknown_to_an_older_node_fails_as_unsupported() {
-    let notice = |notice| v5::encode_reply(Ok(ControlReply::Notice(notice)));
-    let first_release = Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META });
-    for answer in [first_release, notice(None), notice(Some(Notice { waits: true, text: "waits".into() }))] {
-        assert_eq!(v5::decode_reply(&tune(), &answer), Err(ControlError::Unsupported));
-    }
-    assert_eq!(v5::encode(request(ControlRequest::Driver), NodeId(1)), None);
 }

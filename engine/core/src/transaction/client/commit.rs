@@ -24,8 +24,7 @@ use super::read_validator::UNLOCKED;
 use super::reader::Reader;
 use super::reread::{reread, reread_scans};
 use crate::error::{TransactError, WriteError};
-use crate::op::{QueueEntry, Reply, Transact, feature_of_batch};
-use crate::placement::ClusterFeature;
+use crate::op::{QueueEntry, Reply, Transact};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{LeaderReply, Refusal, UnknownReason};
@@ -205,7 +204,7 @@ impl Transaction {
 
     /// Converts the final response to the commit of `batch`, whose first conditions are `reads`.
     fn outcome_of(&self, reply: Reply, batch: &Part, reads: &[Check]) -> Result<(), TransactError> {
-        let Reader { caller, state: read_state, .. } = &*self.shared.reader;
+        let read_state = &self.shared.reader.state;
         let writes = &self.shared.state.lock().writes;
         let mut read_state = read_state.lock();
         if let Some(version) = reply.version() {
@@ -225,14 +224,6 @@ impl Transaction {
                     .failure_of(condition as usize - reads.len())
                     .unwrap_or_else(|| read_state.on_conflict(Conflict::overtaken(None))),
             }),
-            Reply::Refused(Refusal::Disabled { reason })
-                if feature_of_batch(batch) == ClusterFeature::ExtendedTransactions =>
-            {
-                let rows = caller.rechecked_rows_max;
-                let limits =
-                    format!("may scan at most {rows} rows and have at most {LOCKED_PART_BYTES_MAX} bytes");
-                Err(TransactError::TooLarge(format!("a transaction that writes {limits}: {reason}")))
-            }
             Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
                 Err(TransactError::TooLarge(reason))
             }

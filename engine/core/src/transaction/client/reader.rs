@@ -279,7 +279,7 @@ impl Reader {
                     Ok(reply) => {
                         // The read is making progress, so earlier rejections should not lengthen its pauses.
                         no_room_backoff = NoRoomBackoff::default();
-                        // A node that responds in the format of release 0.3 reads only one key per request.
+                        // A node of 0.6 that does not know its cluster's version yet reads one key per request.
                         if let LeaderReply::Page(_) = reply {
                             keys_max = 1;
                         }

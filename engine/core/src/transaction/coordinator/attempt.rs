@@ -31,7 +31,6 @@ use super::plan::{CommitPlan, ConditionMap, PlannedPart};
 use super::resolver::{Decision, Resolver};
 use super::staging::StagingPolicy;
 use crate::op::{Op, Outcome, Reply, Transact};
-use crate::placement::ClusterFeature;
 use crate::routing::port::{Backoff, MS, Port};
 use crate::routing::slot::Wait;
 use crate::transaction::common::stamped;
@@ -335,8 +334,7 @@ impl Attempt<'_> {
 
     fn encode(&self, step: &TransactionStep, route: Route, stamp: Option<Stamp>) -> Bytes {
         let command = step.encode(route.range_epoch, stamp);
-        let is_precise = step.part().is_some_and(Part::has_mutations_or_appends)
-            && self.resolver.cluster_version.has(ClusterFeature::PreciseMutations);
+        let is_precise = step.part().is_some_and(Part::has_mutations_or_appends);
         if is_precise { with_precise_mutations(&command) } else { command }
     }
 

@@ -6,7 +6,6 @@
 
 use super::plan::{CommitPlan, ConditionMap};
 use crate::op::{Op, Outcome, Reply};
-use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
 use crate::routing::slot::Wait;
 use floe_os::environment::len_limit;
@@ -38,16 +37,13 @@ pub(super) struct CommitClaims<'a> {
     /// The commit belongs to an interactive transaction. Its conditions are reads, and the client keeps the claims
     /// for its next attempt.
     is_interactive: bool,
-    /// An append does not conflict with the rows before it, so it must not claim them.
-    has_precise_appends: bool,
     /// The claims to release if the commit fails.
     to_release: BTreeSet<(Route, Ticket)>,
 }
 
 impl<'a> CommitClaims<'a> {
-    pub(super) fn new(port: &'a dyn Port, is_interactive: bool, version: ClusterVersion) -> Self {
-        let has_precise_appends = version.has(ClusterFeature::PreciseMutations);
-        Self { port, is_interactive, has_precise_appends, to_release: BTreeSet::new() }
+    pub(super) fn new(port: &'a dyn Port, is_interactive: bool) -> Self {
+        Self { port, is_interactive, to_release: BTreeSet::new() }
     }
 
     /// Waits until nothing blocks the commit in any of its shards. If it is going to be staged, it needs the keys
@@ -105,11 +101,9 @@ impl<'a> CommitClaims<'a> {
     fn claim(&self, ticket: Ticket, mut part: Part, is_locked: bool) -> Claim {
         // A read that reaches the end of the appended rows also covers the routing key, so that key stands for all
         // that the append could write.
-        if self.has_precise_appends {
-            for change in &mut part.changes {
-                if let Change::Append(append) = change {
-                    *change = Change::Put(append.routing_key(), append.value.clone());
-                }
+        for change in &mut part.changes {
+            if let Change::Append(append) = change {
+                *change = Change::Put(append.routing_key(), append.value.clone());
             }
         }
         // The leader would compare each of thousands of overlapping ranges with all the others.
@@ -161,7 +155,7 @@ mod tests {
     fn claim_of(batch: &WriteBatch, primary: &'static str) -> Claim {
         let port = EmptyShards::new();
         let transact = Transact { batch: batch.into(), primary: primary.into(), stamp: None };
-        let mut claims = CommitClaims::new(&*port, false, ClusterVersion::NEWEST);
+        let mut claims = CommitClaims::new(&*port, false);
         let plan = CommitPlan::new(&transact, &port.routing_table().map()).unwrap();
         finish(claims.wait(plan, Ticket { number: 1, call: 1 }, false, Nanos::MAX)).unwrap();
         let request = port.received.lock().remove(0).request;

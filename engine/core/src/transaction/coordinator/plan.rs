@@ -101,8 +101,7 @@ impl CommitPlan {
         };
         for change in &batch.changes {
             if let Change::Append(append) = change {
-                // A client of release 0.5 names the highest key, and sends its probes there.
-                if append.routing_key() != *primary && append.highest_key() != *primary {
+                if append.routing_key() != *primary {
                     return Err(Reply::bad_command("an append's routing key must be the primary key".into()));
                 }
                 add(owner(primary), change.clone())?;

@@ -23,7 +23,6 @@ mod planted;
 
 use super::silent_shards::SilentShards;
 use crate::op::{Outcome, Reply};
-use crate::placement::{ClusterFeature, KnownVersion};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
@@ -63,7 +62,6 @@ pub(super) enum Decision {
 /// Resolves decided transactions on behalf of one node.
 pub struct Resolver {
     port: Arc<dyn Port>,
-    pub(super) cluster_version: KnownVersion,
     /// The commit records that are ready to be removed.
     finished: Mutex<Vec<(Route, TransactionId)>>,
     pub(super) silent_shards: SilentShards,
@@ -75,12 +73,7 @@ fn parts_of(id: TransactionId, spans: Vec<Span>) -> impl Iterator<Item = LockedP
 
 impl Resolver {
     pub(super) fn new(port: Arc<dyn Port>) -> Arc<Self> {
-        Arc::new(Self {
-            port,
-            cluster_version: KnownVersion::default(),
-            finished: Mutex::default(),
-            silent_shards: SilentShards::default(),
-        })
+        Arc::new(Self { port, finished: Mutex::default(), silent_shards: SilentShards::default() })
     }
 
     /// Starts to discard the parts of a transaction that is guaranteed not to have committed.
@@ -288,8 +281,7 @@ impl Resolver {
     ) -> BTreeSet<TransactionId> {
         let mut backoff = Backoff::default();
         let mut unresolved = BTreeSet::new();
-        let may_combine = commits && self.cluster_version.has(ClusterFeature::ExtendedTransactions);
-        let parts_per_request = if may_combine { Cleanup::PARTS_MAX } else { 1 };
+        let parts_per_request = if commits { Cleanup::PARTS_MAX } else { 1 };
         loop {
             // Route again in each iteration, because a shard may have split since the part was prepared.
             let routed = self.route(std::mem::take(&mut parts));

@@ -18,12 +18,11 @@ use std::sync::Arc;
 /// A response must fit in one frame, so a longer list of views is read in pages.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// The fields of an `Op::Snapshot`, and whether the cluster can share views among snapshots.
+/// The fields of an `Op::Snapshot`.
 pub(super) struct SnapshotRequest {
     pub(super) spans: Vec<Span>,
     pub(super) backup: Option<u128>,
     pub(super) accepts_list: bool,
-    pub(super) may_share: bool,
 }
 
 /// The state that a node's snapshots have in common.
@@ -50,7 +49,7 @@ impl SnapshotCoordinator {
         let mut patience = Patience::LOWEST;
         let mut is_retry = false;
         loop {
-            let result = if request.may_share && request.backup.is_none() {
+            let result = if request.backup.is_none() {
                 self.batcher.take(spans.clone(), is_retry, patience, deadline).await
             } else {
                 self.take_alone(&spans, request.backup, patience, deadline).await

@@ -150,7 +150,7 @@ impl ExpiringSet {
 mod tests {
     use super::*;
     use crate::op::Op;
-    use crate::placement::ClusterVersion;
+
     use crate::routing::port::BACKGROUND_TIMEOUT_NS;
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::slot::Wait;
@@ -208,7 +208,6 @@ mod tests {
             steps: Mutex::default(),
         });
         let coordinator = Coordinator::new(shards.clone(), 1, 1, Arc::default());
-        coordinator.on_cluster_version(ClusterVersion::NEWEST);
         Node { shards, coordinator }
     }
 

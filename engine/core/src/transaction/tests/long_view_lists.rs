@@ -3,7 +3,6 @@
 
 use super::finish;
 use crate::op::{HeldView, Op, Reply};
-use crate::placement::ClusterVersion;
 use crate::protocol::codec::FRAME_BYTES_MAX;
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::{Position, RoutingTable};
@@ -44,7 +43,6 @@ impl Node {
         let views = HeldViews::new(NodeId(1), 1);
         let node = Arc::new(Self { table: RoutingTable::new(&shards), views, coordinator: OnceLock::new() });
         let coordinator = Coordinator::new(node.clone(), 1, 1, Arc::default());
-        coordinator.on_cluster_version(ClusterVersion::NEWEST);
         node.coordinator.set(Arc::downgrade(&coordinator)).unwrap();
         (node, coordinator)
     }

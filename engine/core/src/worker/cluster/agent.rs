@@ -12,9 +12,7 @@ use super::driver_host::leads_meta_shard;
 use super::ownership::{destroy_if_superseded, maybe_survey};
 use super::splits::{RangePoller, check_missed_voters};
 use crate::op::Op;
-use crate::placement::{
-    ClusterFeature, ClusterLog, ClusterState, MetaReply, MetaRequest, Report, ShardReport,
-};
+use crate::placement::{ClusterLog, ClusterState, MetaReply, MetaRequest, Report, ShardReport};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::worker::context::Context;
 use crate::worker::monitoring::load;
@@ -91,7 +89,6 @@ impl Agent {
             // Without a cluster state there will never be a meta shard, so nothing should wait for one.
             cx.multi.note_meta_alive();
         }
-        cx.multi.allow_expiry(cluster_state.is_none_or(ClusterState::all_know_expiry));
         let Some(cluster_state) = cluster_state else { return };
         maybe_survey(cluster_state, cx);
         if !is_participating {
@@ -128,12 +125,10 @@ impl Agent {
             locked.founders = cx.multi.meta_founders();
         }
         let newer: Vec<_> = locked.newer.extract_if(.., |shard, _| cx.config.owns(*shard)).collect();
-        let version = locked.registry.as_ref().map(|registry| registry.cluster_version());
-        if version.is_some_and(|version| version.has(ClusterFeature::LeaderBalancing)) {
+        if locked.registry.is_some() {
             cx.multi.prefer_leaders(locked.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
         }
         let registry = locked.registry.clone();
-        let has_first_release_peer = locked.first_release_nodes().any(|node| cx.connections.reaches(node));
         drop(locked);
 
         for (_, descriptor) in &newer {
@@ -162,9 +157,6 @@ impl Agent {
                     cx.multi.cancel_split(cx.now, shard, range_epoch);
                 }
             }
-            // There is no registry yet. The meta shard is not created while a connected node runs a release without
-            // one.
-            None if has_first_release_peer => {}
             None => cx.multi.maybe_propose_meta(cx.now),
         }
     }
@@ -310,7 +302,7 @@ impl Agent {
 
     /// Sends the node's load to the leader balancer, at most once per interval.
     fn maybe_report_load(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
-        if cx.now >= self.load_at && cluster_state.cluster_version().has(ClusterFeature::LeaderBalancing) {
+        if cx.now >= self.load_at {
             let interval = cluster_state.setup.interval_ns;
             let boot_epoch = cluster_state.locked().node_info.boot_epoch;
             self.load_at = cx.now + interval;

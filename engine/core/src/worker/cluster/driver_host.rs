@@ -14,8 +14,8 @@ use crate::expiry::RULES_KEY;
 use crate::key_text::escape;
 use crate::metrics::set;
 use crate::placement::{
-    Change, ClusterFeature, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply,
-    MetaRequest, MetaShardError, PlacementDriver, PlacementError, Registry,
+    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
+    MetaShardError, PlacementDriver, PlacementError, Registry,
 };
 use crate::seam::BackgroundTask;
 use crate::worker::WorkerConfig;
@@ -104,14 +104,7 @@ impl DriverHost {
         }
         let (placement_driver, expiry) = self.0.as_mut()?;
         if let MetaRequest::Ttls | MetaRequest::SetTtl(..) = meta_request {
-            // A new cluster gets its version only with the founders' first reports, so wait for those before
-            // rejecting the request as too new.
-            let is_known = registry.cluster_version().has(ClusterFeature::Expiry)
-                || placement_driver.is_informed(cx.now, &registry);
-            if !is_known {
-                return None;
-            }
-            return expiry.reply(meta_request, registry.cluster_version(), placement_driver, cx).transpose();
+            return expiry.reply(meta_request, placement_driver, cx).transpose();
         }
 
         placement_driver.releases = cluster_state.releases();
@@ -152,7 +145,6 @@ fn needs_reports(request: &MetaRequest) -> bool {
         MetaRequest::Status
             | MetaRequest::Explain(_)
             | MetaRequest::Plan
-            | MetaRequest::Split(_)
             | MetaRequest::SplitAt(..)
             | MetaRequest::Merge(..)
             | MetaRequest::AutomaticAmong(_)
@@ -209,7 +201,8 @@ fn start_driver(
 }
 
 /// Returns the committed registry and the version of its row. Returns `None` if the registry has yet to be created,
-/// or to be amended after a recovery. In that case the write is proposed if `writer` is given.
+/// to be amended after a recovery, or to get a version that this build serves. In that case the write is
+/// proposed if `writer` is given.
 fn committed_registry(
     now: Nanos,
     state: &StateView,
@@ -227,7 +220,8 @@ fn committed_registry(
         }
         Some(row) => {
             let registry = Registry::decode(&row.value).ok_or(MetaShardError::NewerRegistry)?;
-            let Some(amended) = plan.and_then(|plan| plan.amended(&registry)) else {
+            let Some(amended) = plan.and_then(|plan| plan.amended(&registry)).or_else(|| registry.upgraded())
+            else {
                 return Ok(Some((registry, row.version)));
             };
             condition.if_version(REGISTRY_KEY, row.version);
@@ -247,7 +241,6 @@ fn committed_registry(
     // shard's own versions (`recovery/floors.rs`). A recovery waits for the amended registry, so it also waits for
     // this entry.
     if let Some(floor) = version_floor
-        && to_write.cluster_version().has(ClusterFeature::VersionFloors)
         && let Err(why) = raise_versions(now, multi, floor).map_err(MetaShardError::from)
     {
         throttled!(WARN, "cannot raise the meta shard's versions after a recovery", error = %why);

@@ -2,12 +2,10 @@
 //! shard, proposes changes to them, and starts the background tasks that delete expired rows.
 
 use super::driver_host::{read_rows, write};
-use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY, Sweeper};
+use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY};
 use crate::metrics::{add, set};
 use crate::placement::ttl::{Rules, TtlError};
-use crate::placement::{
-    ClusterFeature, ClusterVersion, MetaReply, MetaRequest, MetaShardError, PlacementDriver, PlacementError,
-};
+use crate::placement::{MetaReply, MetaRequest, MetaShardError, PlacementDriver, PlacementError};
 use crate::seam::BackgroundTask;
 use crate::worker::context::Context;
 use floe_raft::Nanos;
@@ -54,15 +52,9 @@ impl ExpiryHost {
     /// Does the periodic work. Called during housekeeping.
     pub fn tick(&mut self, driver: &PlacementDriver, interval_ns: Nanos, cx: &mut Context) {
         let Some(may_write) = self.reload_rules(driver, cx) else { return };
-        let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
-        let sweeper = if version.is_some_and(|version| version.has(ClusterFeature::LeaderSweeps)) {
-            Sweeper::Leader
-        } else {
-            Sweeper::PlacementDriver
-        };
         let metrics = &cx.config.metrics;
         let mut start = |task| cx.effects.tasks.push(BackgroundTask::Expiry(task));
-        add(&metrics.ttl_deleted_rows, self.expiry.poll_tasks(cx.now, sweeper, &mut start));
+        add(&metrics.ttl_deleted_rows, self.expiry.poll_tasks(cx.now, &mut start));
         let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
         set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
 
@@ -83,18 +75,14 @@ impl ExpiryHost {
     pub fn reply(
         &mut self,
         request: &MetaRequest,
-        version: ClusterVersion,
         driver: &PlacementDriver,
         cx: &mut Context,
     ) -> Result<Option<MetaReply>, PlacementError> {
         let Some(may_write) = self.reload_rules(driver, cx) else { return Ok(None) };
         let rules = &self.expiry.rules;
         if let MetaRequest::SetTtl(seen_version, span, ttl_ns) = request {
-            if !version.has(ClusterFeature::Expiry) {
-                return Err(TtlError::NeedsUpgrade.into());
-            }
-            if let Some(cluster_state) = &cx.config.cluster_state {
-                cluster_state.check_machine().map_err(|_| TtlError::CustomMachine)?;
+            if cx.config.cluster_state.as_ref().is_some_and(|state| !state.has_built_in_store()) {
+                return Err(TtlError::CustomMachine.into());
             }
             let next = rules.with(span, *ttl_ns)?;
             // Propose the change if the sender has seen the current version. When the request is evaluated again

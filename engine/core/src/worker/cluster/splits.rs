@@ -135,9 +135,7 @@ impl RangePoller {
         {
             return;
         }
-        let peers = Vec::from_iter(
-            cx.connections.nodes().filter(|node| !cluster_state.locked().runs_first_release(*node)),
-        );
+        let peers = Vec::from_iter(cx.connections.nodes());
         for node in peers {
             let Some(core) = cx.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;

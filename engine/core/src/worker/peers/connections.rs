@@ -1,7 +1,7 @@
 //! Tracks a core's connections to the cores of other nodes, and detects connections that are stuck.
 //!
-//! A healthy connection is never silent, because a core sends heartbeats to every core that it is connected to. (A
-//! core that has stopped leading sends nodes of older releases an occasional empty frame instead.) A connection
+//! A healthy connection is never silent, because a core sends heartbeats to every core that it is connected to. A
+//! connection
 //! that has been silent for five election timeouts is closed, and the dialing side opens a new one.
 //!
 //! This is needed because TCP detects a dead peer, but not a stuck connection. If a receiver was short of buffers,
@@ -12,7 +12,6 @@
 //! Silence is measured in periodic checks instead of elapsed time. A process that was suspended or got no CPU has also
 //! received nothing for a long time, but the data is waiting in its sockets and its connections are healthy.
 
-use crate::features::{Feature, ProtocolVersion};
 use floe_raft::Nanos;
 use floe_shard::{BusyReason, CoreAddr, NodeId, Refusal, ShardId};
 use std::collections::BTreeMap;
@@ -34,8 +33,6 @@ pub(crate) struct Connections {
 struct Connection {
     /// How many cores the peer's node has.
     cores: u16,
-    /// The newest protocol version that the peer speaks.
-    version: ProtocolVersion,
     /// Whether a frame has been received. Until then, the peer may still reject this node.
     has_received: bool,
     /// The number of checks since anything was received.
@@ -79,8 +76,8 @@ impl Connections {
         }
     }
 
-    pub(crate) fn on_up(&mut self, peer: CoreAddr, cores: u16, version: ProtocolVersion) {
-        self.up.insert(peer, Connection { cores, version, ..Connection::default() });
+    pub(crate) fn on_up(&mut self, peer: CoreAddr, cores: u16) {
+        self.up.insert(peer, Connection { cores, ..Connection::default() });
     }
 
     pub(crate) fn on_down(&mut self, peer: CoreAddr) {
@@ -202,16 +199,6 @@ impl Connections {
         self.up.iter().filter(|(_, connection)| !connection.has_dropped_frame).map(|(peer, _)| *peer)
     }
 
-    /// The newest protocol version that the peer speaks, or 0 if it is not connected.
-    pub(crate) fn version(&self, peer: CoreAddr) -> ProtocolVersion {
-        self.up.get(&peer).map(|connection| connection.version).unwrap_or_default()
-    }
-
-    /// Whether the peer is connected and understands a feature.
-    pub(crate) fn has(&self, peer: CoreAddr, feature: Feature) -> bool {
-        self.version(peer).has(feature)
-    }
-
     pub(crate) fn is_up(&self, peer: CoreAddr) -> bool {
         self.up.contains_key(&peer)
     }
@@ -252,7 +239,7 @@ mod tests {
     fn silent_connection_is_reported_stuck_after_timeout_is_lowered() {
         let mut connections = Connections::new(100, 1);
         let peer = CoreAddr { node: NodeId(2), core: 0 };
-        connections.on_up(peer, 1, ProtocolVersion::NEWEST);
+        connections.on_up(peer, 1);
         assert!((0..100).all(|_| connections.check().stuck.is_empty()));
         connections.set_timeout(2, 1);
         assert_eq!((1..1000).find(|_| connections.check().stuck == [peer]), Some(10));
@@ -262,9 +249,9 @@ mod tests {
     fn silent_peer_is_reported_stuck_and_unaddressed_peer_needs_keepalive() {
         let [silent, working] = [(NodeId(2), 1), (NodeId(3), 0)].map(|(node, core)| CoreAddr { node, core });
         let mut connections = Connections::new(800, 500);
-        connections.on_up(silent, 4, ProtocolVersion::NEWEST);
+        connections.on_up(silent, 4);
         let hears = |connections: &Connections| connections.has_received_from(working.node, ShardId(1));
-        connections.on_up(working, 1, ProtocolVersion::NEWEST);
+        connections.on_up(working, 1);
         assert!(!hears(&connections), "a peer that has sent nothing may still reject this node");
         for check in 1..10 {
             connections.record_received(working);

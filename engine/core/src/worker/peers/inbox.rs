@@ -1,12 +1,10 @@
 //! Dispatches the messages from other nodes' cores to the components that handle them.
 
-use crate::compat::v5;
-use crate::features::Feature;
 use crate::metrics::add;
 use crate::op::{MetaResult, Op, OpClass};
 use crate::protocol::codec::{self, BatchPart};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use crate::protocol::transaction::{TransactionMessage, reject_internal_step};
+use crate::protocol::transaction::TransactionMessage;
 use crate::worker::cluster::agent::Agent;
 use crate::worker::context::Context;
 use crate::worker::replicas::sink::EncodingSink;
@@ -16,7 +14,7 @@ use crate::worker::startup::bootstrap::Bootstrap;
 use crate::worker::stopping::{Stopping, on_farewell};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CoreAddr, Output, PeerBatch, PeerMessage, Request, RequestId};
+use floe_shard::{CoreAddr, Output, PeerBatch, PeerMessage, RequestId};
 use std::sync::Arc;
 
 /// The components that receive messages from peers.
@@ -50,28 +48,10 @@ impl Inbox<'_> {
 
     /// Passes a batch's requests and responses to the router, and everything else to the replicas.
     fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
-        let lacks_control_frames = !cx.connections.has(from, Feature::ControlFrames);
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
         for message in batch.messages.extract_if(.., is_for_worker) {
-            let is_meta = |id| {
-                self.router
-                    .requests()
-                    .get(RequestId(id))
-                    .is_some_and(|pending| pending.op.class() == OpClass::Meta)
-            };
-            if lacks_control_frames && let Some(control) = v5::decode(&message, is_meta) {
-                self.on_control(from, control, cx);
-                continue;
-            }
             match message {
-                // An older node forwards whatever its clients send without checking it, so reject internal commit
-                // steps here.
-                PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
-                    if lacks_control_frames && let Err(refusal) = reject_internal_step(&command) =>
-                {
-                    cx.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
-                }
                 PeerMessage::Request { id, remaining_ns, request, .. } => {
                     self.admit(from, id, remaining_ns, request.into(), cx);
                 }

@@ -5,8 +5,6 @@
 //! others.
 
 use super::connections::Connections;
-use crate::compat::v5;
-use crate::features::{Feature, ProtocolVersion};
 use crate::protocol::codec;
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
@@ -15,8 +13,7 @@ use crate::protocol::transaction::{Failure, TransactionMessage};
 use floe_os::throttled;
 use floe_raft::{Ack, LentAppend};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
-use std::collections::BTreeMap;
+use floe_shard::{Answer, CoreAddr, Epoch, ShardId};
 
 /// The number of empty queues that are kept in order to reuse their buffers.
 const SPARE_MAX: usize = 8;
@@ -28,8 +25,6 @@ pub(crate) struct PeerOutbox {
     queues: Vec<(CoreAddr, Box<PeerQueue>)>,
     #[expect(clippy::vec_box, reason = "a queue is large, and moves to `queues` and back in every turn")]
     spare: Vec<Box<PeerQueue>>,
-    /// The protocol versions of the connected peers.
-    versions: BTreeMap<CoreAddr, ProtocolVersion>,
     has_fast_path: bool,
 }
 
@@ -120,10 +115,9 @@ impl PeerOutbox {
     /// Inserts an empty queue for a peer at position `at`, and returns that position.
     #[inline(never)]
     fn insert_queue(&mut self, peer: CoreAddr, at: usize) -> usize {
-        let version = self.versions.get(&peer).copied().unwrap_or(ProtocolVersion::OLDEST);
         let mut queue = self.spare.pop().unwrap_or_default();
         debug_assert!(queue.is_empty(), "a reused queue would send another peer's messages to {peer:?}");
-        queue.encoder.set_version(version, self.has_fast_path);
+        queue.encoder.use_short_rows(self.has_fast_path);
         self.queues.insert(at, (peer, queue));
         at
     }
@@ -186,14 +180,9 @@ impl PeerOutbox {
         }
     }
 
-    pub(crate) fn on_peer_up(&mut self, peer: CoreAddr, version: ProtocolVersion) {
-        self.versions.insert(peer, version);
-    }
-
     /// Drops everything for a peer.
     pub(crate) fn forget(&mut self, peer: CoreAddr) {
         self.queues.retain(|(other, _)| *other != peer);
-        self.versions.remove(&peer);
     }
 
     /// Drops a farewell that has not been sent yet.
@@ -207,7 +196,6 @@ impl PeerOutbox {
     /// message. The last argument of `send` says whether a frame is urgent.
     pub(crate) fn flush(
         &mut self,
-        me: NodeId,
         connections: &mut Connections,
         mut send: impl FnMut(CoreAddr, OutFrame, bool),
     ) {
@@ -224,14 +212,6 @@ impl PeerOutbox {
             if queue.reports_outcome && queue.controls.contains(&ControlMessage::Farewell) {
                 queue.controls.retain(|message| *message != ControlMessage::Farewell);
                 deferred_farewells.push(peer);
-            }
-
-            if !connections.has(peer, Feature::ControlFrames) {
-                queue.transactions.clear();
-                let messages = queue.controls.drain(..).filter_map(|message| v5::encode(message, me));
-                for message in messages {
-                    queue.encoder.push(&message);
-                }
             }
 
             queue.flush(is_keepalive, peer, &mut send);

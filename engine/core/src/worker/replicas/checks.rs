@@ -2,7 +2,6 @@
 //! (`views/checks.rs`) and leaves orders for the core that owns each replica.
 
 use crate::metrics::set;
-use crate::placement::ClusterFeature;
 use crate::views::checks::CoreOrder;
 use crate::worker::context::Context;
 
@@ -10,17 +9,9 @@ use crate::worker::context::Context;
 pub(crate) fn tick_checks(cx: &mut Context) {
     let checks = &cx.config.cells.checks;
     let metrics = &cx.config.metrics;
-    // Releases before 0.4 cannot apply a check's log entry.
-    let are_checks_supported = || {
-        let cluster_state = cx.config.cluster_state.as_ref();
-        cluster_state.is_some_and(|state| state.cluster_version().has(ClusterFeature::ConsistencyChecks))
-    };
     for (shard, order) in checks.take_orders(|shard| cx.config.owns(shard)) {
         match order {
-            CoreOrder::Propose(check) if are_checks_supported() => {
-                cx.multi.maybe_propose_check(cx.now, shard, check)
-            }
-            CoreOrder::Propose(_) => {}
+            CoreOrder::Propose(check) => cx.multi.maybe_propose_check(cx.now, shard, check),
             CoreOrder::Replace(why) => cx.multi.record_corruption(shard, why),
         }
     }

@@ -1,7 +1,6 @@
 //! A core's part in the repair of corrupt replicas (`shard/src/repair.rs`). It sends their messages, logs what
 //! happens, and routes reads to healthy replicas.
 
-use crate::features::Feature;
 use crate::metrics::{add, set};
 use crate::op::{Op, Reply};
 use crate::protocol::control::ControlMessage;
@@ -40,13 +39,11 @@ pub(crate) fn tick_repairs(cx: &mut Context) {
             RepairEvent::IoErrorsCleared(shard) => {
                 throttled!(WARN, "replica no longer has I/O errors", node, shard = shard.0)
             }
-            RepairEvent::Send(peer, message) if cx.connections.has(peer, Feature::Repairs) => {
+            RepairEvent::Send(peer, message) if cx.connections.is_up(peer) => {
                 cx.outbox.send_control(peer, ControlMessage::Repair(message));
             }
             // That core is not connected yet. The replica will ask again.
-            RepairEvent::Send(peer, _) if !cx.connections.is_up(peer) => {}
-            // A node before release 0.4 does not know repair messages, so decline on its behalf.
-            RepairEvent::Send(peer, message) => cx.multi.receive_repair(cx.now, peer, message.declined()),
+            RepairEvent::Send(..) => {}
         }
     }
     set(&metrics.replicas_damaged, cx.multi.corrupt_replicas() as u64);

@@ -38,6 +38,8 @@ pub struct Identity {
     pub cores: u16,
     /// The directory id, if the data directory is new.
     pub new_store_uuid: u128,
+    /// Whether the previous release must still be able to open the directory.
+    pub may_roll_back: bool,
 }
 
 /// Why a node cannot start on its data directory. Each message says what to do.
@@ -135,6 +137,7 @@ impl Boot {
             founding: record.founding.clone(),
             cores: record.current().cores,
             new_store_uuid: record.store_uuid,
+            may_roll_back: record.may_roll_back,
         };
         let mut boot = Self { identity, step: BootStep::Save, record: Some(record) };
         boot.save(calls);
@@ -217,7 +220,8 @@ impl Boot {
 
     /// Creates and saves the record for a new node's first start.
     fn create_record(&mut self, calls: &mut DiskCalls) {
-        let Identity { cluster, node, founding, cores, new_store_uuid: store_uuid } = self.identity.clone();
+        let Identity { cluster, node, founding, cores, new_store_uuid: store_uuid, may_roll_back } =
+            self.identity.clone();
         let sets = vec![StreamSet { first: 1, cores }];
         // A single founder has no other node to ask, so it bootstraps the cluster immediately.
         let mut bootstraps_now = founding.members.len() == 1;
@@ -241,7 +245,8 @@ impl Boot {
             boot_epoch: 1,
             settled: false,
             knew_splits: true,
-            knew_versions: true,
+            // A founder starts a cluster with the newest version.
+            may_roll_back: may_roll_back && stage == BootstrapStage::Joined,
             has_frames: false,
             sets,
         });
@@ -253,6 +258,13 @@ impl Boot {
         record.boot_epoch += 1;
         // `check` allows different bootstrap settings only while nothing has been created from the old ones.
         record.founding = self.identity.founding.clone();
+        // The record is durable before any other file is written, so no release opens files that it would misread.
+        record.may_roll_back &= self.identity.may_roll_back;
+        if record.may_roll_back && record.founding.members == [record.node] {
+            // The cluster version of a node without an address is not known yet. Ids that are chosen for one core are
+            // the sequential ones, so this changes nothing but the record's version, which releases before 0.6 reject.
+            record.id_cores = record.id_cores.max(1);
+        }
         let current = record.current();
         if current.cores != self.identity.cores {
             let first = current.first + u32::from(current.cores);
@@ -300,7 +312,8 @@ mod tests {
 
     fn boot(change: impl Fn(&mut Identity)) -> Boot {
         let BootRecord { cluster, node, founding, store_uuid: new_store_uuid, .. } = record();
-        let mut identity = Identity { cluster, node, founding, cores: 4, new_store_uuid };
+        let mut identity =
+            Identity { cluster, node, founding, cores: 4, new_store_uuid, may_roll_back: true };
         change(&mut identity);
         Boot::new(identity, &mut DiskCalls::default())
     }

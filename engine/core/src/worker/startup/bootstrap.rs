@@ -28,9 +28,8 @@
 //! # Agreeing on the shard ids
 //!
 //! The shards' ids also depend on a core count (`initial_ids.rs`), in which the founders may differ. Each response
-//! therefore carries a *proposal*. A `new` node proposes its own core count, or 0 for sequential ids, which is also
-//! what a release before 0.6 appears to propose. Proposals are combined by taking the highest, except that 0 beats all
-//! others.
+//! therefore carries a *proposal*. A `new` node proposes its own core count, or 0 for sequential ids.
+//! Proposals are combined by taking the highest, except that 0 beats all others.
 //!
 //! - A `ready` node's proposal is durable. It changes only by being combined with others, so it never returns to an
 //!   earlier value.
@@ -38,8 +37,7 @@
 //!   with different values, because they would have had to pass through the two values in opposite orders.
 //! - A node that sees a decided one adopts its value. It has created no shards yet, so it is free to do that.
 //!
-//! The proposal is in the upper half of the checksum. An earlier release thus takes any proposal but 0 for different
-//! settings, and neither bootstraps with such a node nor joins it.
+//! The proposal is in the upper half of the checksum.
 
 use super::boot::Boot;
 use super::settle::Settling;
@@ -369,7 +367,7 @@ mod tests {
             boot_epoch: 1,
             settled: false,
             knew_splits: true,
-            knew_versions: true,
+            may_roll_back: true,
             has_frames: true,
             sets: vec![StreamSet { first: 1, cores: 1 }],
         };

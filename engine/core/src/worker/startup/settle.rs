@@ -167,7 +167,7 @@ mod tests {
             boot_epoch: 4,
             settled: true,
             knew_splits: true,
-            knew_versions: true,
+            may_roll_back: true,
             has_frames: true,
             sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
         };

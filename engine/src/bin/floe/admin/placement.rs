@@ -10,9 +10,7 @@ use crate::cluster::Cluster;
 use crate::repair::members::parse_node_id;
 use clap::{Args, ValueEnum};
 use floe::cli::rows::escape;
-use floe::{
-    Balance, Client, ClusterError, ClusterNode, ClusterStatus, ClusterVersion, NodeId, NodeState, ShardId,
-};
+use floe::{Balance, Client, ClusterError, ClusterNode, ClusterStatus, NodeId, NodeState, ShardId};
 use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::json;
 use std::ops::ControlFlow;
@@ -318,7 +316,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let ClusterStatus { policy: before, version, .. } = client.admin().status().wait()?;
+    let ClusterStatus { policy: before, .. } = client.admin().status().wait()?;
     let mut policy = before.clone();
     policy.balance = match args.mode {
         None => policy.balance,
@@ -338,12 +336,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     policy.merge_after_seconds = args.merge_after.unwrap_or(policy.merge_after_seconds);
     policy.balance_after_split &= args.mode.is_none();
 
-    // An older placement driver would store a fixed 512 MiB instead, and split all larger shards.
     let becomes_automatic = policy.has_automatic_split_size() && !before.has_automatic_split_size();
-    if becomes_automatic && version < ClusterVersion::V0_6 {
-        let advice = "upgrade all nodes, then run `floe upgrade finish`";
-        return Err(format!("`--split-size auto` needs cluster version 0.6: {advice}").into());
-    }
 
     if policy != before {
         client.admin().set_policy(policy.clone()).wait()?;

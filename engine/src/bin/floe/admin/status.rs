@@ -83,7 +83,7 @@ pub struct Node {
     pub notice: Option<Notice>,
     /// Its TLS status, if it has TLS.
     tls: Option<TlsStatus>,
-    /// `None` for a node of an older release, which does not report it.
+    /// `None` if the node has not reported it.
     driver: Option<DriverKind>,
     release: Option<ClusterVersion>,
     /// Keys that have been locked for a long time in the shards that this node leads.
@@ -113,7 +113,7 @@ impl Node {
         node.checkpoints = connector.ask_checkpoints(address, limit).ok().flatten();
         node.contended = connector.ask_contended_keys(address, limit).unwrap_or_default();
         node.locked = connector.ask_locked_keys(address, limit).unwrap_or_default();
-        node.load_metrics = connector.ask_load_metrics(address, limit).ok().flatten();
+        node.load_metrics = connector.ask_load_metrics(address, limit).ok();
         node.release = connector.ask_release(address, limit).ok();
         node
     }
@@ -408,7 +408,7 @@ impl ClusterSummary {
         }
         if let (Ok(cluster), Some(Some(oldest))) =
             (&self.cluster, self.nodes.iter().map(|node| node.release).min())
-            && cluster.version.max(ClusterVersion::V0_3) < oldest
+            && cluster.version < oldest
         {
             out += &format!(
                 "all nodes run release {oldest}: `floe upgrade finish` finalizes the upgrade, which cannot be undone\n"

@@ -1,12 +1,11 @@
-//! `floe backup` and `floe restore`. Also `floe enable transactions`, which a cluster upgraded from an older
-//! release needs before it can be backed up.
+//! `floe backup` and `floe restore`.
 
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::key_range::RangeArgs;
 use crate::output::{counted, counted_are, print_message};
 use crate::spinner::Spinner;
-use clap::{Args, Subcommand};
+use clap::Args;
 use floe::backup::{self, BackupError, Options, Progress};
 use indicatif::HumanDuration;
 use std::ffi::OsString;
@@ -61,19 +60,6 @@ pub struct RestoreArgs {
     /// Don't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
     #[arg(long, conflicts_with = "verify")]
     without_ttls: bool,
-}
-
-#[derive(Subcommand)]
-pub enum EnableCommand {
-    /// Enables transactions, snapshots and backups. Nodes of older releases are permanently rejected afterwards.
-    #[command(after_help = "Example:\n  floe enable transactions --endpoints 127.0.0.1:7401")]
-    Transactions(Cluster),
-}
-
-pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<(), Failure> {
-    cluster.admin_client()?.admin().enable_transactions().wait()?;
-    print_message("transactions are enabled\n");
-    Ok(())
 }
 
 pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {

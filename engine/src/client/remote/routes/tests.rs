@@ -36,7 +36,7 @@ fn table_with_sent(call: Call) -> RequestTable {
     let mut table = RequestTable::default();
     for (link_id, node) in [(0, 1), (1, 2)] {
         table.links.add_endpoint(format!("{node}"));
-        table.up(link_id, NodeId(node), ProtocolVersion::NEWEST);
+        table.up(link_id, NodeId(node));
     }
     table.links[1].last_traffic_at = Nanos::MAX;
     table.leaders.set(ShardId(1), 1);
@@ -85,6 +85,16 @@ fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     table.start(boxed_op(WRITE), 100 * SEC);
     let CallResult::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
     assert_eq!(*answer, Reply::Refused(Refusal::Unavailable { reason: full().to_string() }));
+}
+
+#[test]
+fn rejection_by_a_stopping_node_stays_retryable() {
+    let mut table = table_with_sent(boxed_op(WRITE));
+    let id = table.requests.ids_of(|_| true)[0];
+    let stopped = Reply::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() });
+    assert!(table.on_answer(0, id, stopped).is_none());
+    let retryable = Refusal::Unavailable { reason: "the node has shut down".into() };
+    assert_eq!(table.requests.get(id).unwrap().refusal, Some(retryable.into()));
 }
 
 /// Delivers a plain response to the table's only request on connection `link_id`, and returns the calls that it
@@ -179,15 +189,13 @@ fn transaction_get() -> Call {
 }
 
 #[test]
-fn transaction_get_is_a_short_row_only_from_protocol_9() {
-    for (version, short_rows) in [(6, 0), (8, 0), (9, 1)] {
-        let mut table = RequestTable::default();
-        table.links.add_endpoint("1".into());
-        table.up(0, NodeId(1), ProtocolVersion(version));
-        table.start(transaction_get(), SEC);
-        let out = table.take_requests(0, 0);
-        assert_eq!((out.plain.len(), out.transactions.len()), (short_rows, 1 - short_rows), "{version}");
-    }
+fn transaction_get_is_a_short_row() {
+    let mut table = RequestTable::default();
+    table.links.add_endpoint("1".into());
+    table.up(0, NodeId(1));
+    table.start(transaction_get(), SEC);
+    let out = table.take_requests(0, 0);
+    assert_eq!((out.plain.len(), out.transactions.len()), (1, 0));
 }
 
 #[test]

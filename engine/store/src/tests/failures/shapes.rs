@@ -60,7 +60,7 @@ fn compare_reads(store: &LsmStore, model: &MemoryStore, random: &mut Random, whe
 fn run(seed: u64) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let node = dir.path().join("node");
-    let mut flushed = FlushedStore::new(&node, FORMATS[seed as usize % 3], |_| ());
+    let mut flushed = FlushedStore::new(&node, |_| ());
     let mut model = MemoryStore::new();
     let mut random = Random::new(seed);
     // The model lacks the rows that the store starts with.
@@ -69,9 +69,6 @@ fn run(seed: u64) {
 
     for index in FLUSHES + 1..FLUSHES + 13 {
         let when = format!("seed {seed}, command {index}");
-        if index > FLUSHES + 2 * (seed % 3) {
-            flushed.stores.upgrade_when(|| Formats::PrefixMarkers);
-        }
         let table_bytes = [16 << 10, 100 << 10, 64 << 20][random.index(3)];
         let settings =
             Compaction { key_version_bytes: random.index(4), table_bytes, ..Compaction::default() };

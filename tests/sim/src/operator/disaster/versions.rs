@@ -8,7 +8,7 @@ use crate::operator::disaster::Disaster;
 use crate::operator::elastic::OPERATOR;
 use crate::world::World;
 use crate::world::clock::SEC;
-use floe_core::placement::{ClusterFeature, MetaRequest};
+use floe_core::placement::MetaRequest;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 
@@ -53,10 +53,7 @@ impl Cluster {
         if floor == 0 {
             return;
         }
-        let mut states = self.world.nodes.iter().filter_map(|node| node.cluster_state());
-        if states.any(|state| state.cluster_version().has(ClusterFeature::RecordedVersionFloors)) {
-            self.world.send_to_placement_driver(OPERATOR, MetaRequest::RecordVersions(floor));
-        }
+        self.world.send_to_placement_driver(OPERATOR, MetaRequest::RecordVersions(floor));
         let key = *self.world.random.pick(&Vec::from_iter(keys()));
         self.raise_versions_at(key, floor);
     }

@@ -46,8 +46,6 @@ pub(crate) struct Checkers {
     pub rare_percent: u64,
     /// The percentage of the clients' operations that come from `snapshot_calls.rs`.
     pub snapshot_calls_percent: u64,
-    /// Whether some nodes learn of the newest cluster version late, or never.
-    pub is_mixed: bool,
     pub committed: CommittedState,
     pub history: RowHistory,
     /// The mirrors of the consumers that currently have no stream.

@@ -118,8 +118,6 @@ pub(crate) async fn follow(port: Arc<dyn ClientPort>, consumer: usize, duration_
                 }
             }
             Err(error) if error.is_retryable() => {}
-            // In some runs, nodes learn of the upgrade late.
-            Err(error) if port.checkers().is_mixed && error.to_string().contains("has not yet seen") => {}
             // A node has gone down before transactions were first enabled.
             Err(error) if error.to_string().contains("to be up and running") => {}
             Err(error) => port.checkers().fail("watch ends", error.to_string()),

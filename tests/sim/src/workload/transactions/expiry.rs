@@ -11,8 +11,8 @@ use crate::world::clock::{MS, SEC};
 use crate::world::{World, index};
 use bytes::Bytes;
 use floe_core::op::Op;
+use floe_core::placement::MetaRequest;
 use floe_core::placement::ttl::Rules;
-use floe_core::placement::{Change, ClusterFeature, MetaRequest};
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::{KeyRange, QueryResult, Row, ShardId, StateView, View};
@@ -92,22 +92,6 @@ impl Cluster {
         while let Some(key) = keys().find(|key| harness.checkers().history.row_at(key, u64::MAX).is_some()) {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} never expires")));
-            }
-            let mut states = self.world.nodes.iter().filter_map(|node| node.cluster_state());
-            if self.now() + 20 * SEC > end
-                && states.all(|state| !state.cluster_version().has(ClusterFeature::Expiry))
-            {
-                // A cluster that lost a founder right at its start gets its cluster version only once that node is
-                // drained.
-                let lost = self
-                    .world
-                    .nodes
-                    .iter()
-                    .filter(|node| node.is_retired)
-                    .map(|node| Change::Drain(node.id.0));
-                for drain in Vec::from_iter(lost) {
-                    self.world.request_change(drain);
-                }
             }
             request_ttl_rule(&mut self.world, Some(TTL_NS));
             self.run_for(200 * MS)?;

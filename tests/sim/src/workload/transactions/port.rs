@@ -11,7 +11,6 @@ use super::staging::{OneRoundCommits, RequestFate};
 use super::{Checkers, ClientPort, ClientState};
 use crate::checker::gaps::GapCauses;
 use crate::cluster::Cluster;
-use crate::operator::elastic::OPERATOR;
 use crate::plan::RunPlan;
 use crate::workload::Traffic;
 use crate::workload::calls::send_copy;
@@ -21,7 +20,6 @@ use crate::world::machine::Machine;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::op::{Op, OpClass, Reply};
-use floe_core::placement::MetaRequest;
 use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
@@ -81,8 +79,6 @@ impl TransactionHarness {
             staging_percent: 50,
             rare_percent: if plan.machine == Machine::RealStore { 12 } else { 0 },
             snapshot_calls_percent: if plan.load.has_snapshot_calls { 25 } else { 0 },
-            // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
-            is_mixed: seed % 4 == 3,
             gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
             ..Checkers::default()
         };
@@ -304,7 +300,7 @@ impl ClientPort for SimPort {
     fn suggest_split(&self, key: Bytes) {
         self.harness.after(0, move |cluster| {
             if cluster.world.faults_enabled && cluster.world.plan.splits {
-                cluster.world.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
+                cluster.world.request_splits_at(vec![key.to_vec()]);
             }
         });
     }
@@ -361,7 +357,7 @@ impl Port for SimPort {
         if self.state.is_dead.load(Relaxed) {
             return self.sleep(0);
         }
-        // Some reads insist on a lock, as they do if they pass through a node of release 0.5.
+        // Some reads insist on a lock, so that the path with locks is tested as often.
         if request.as_unlocked_read().is_some()
             && self.harness.lock().random.percent(30)
             && let Op::Leader(_, request) = &mut request
@@ -432,12 +428,8 @@ impl SimPort {
                 harness.after(cluster.world.random.skewed(MS), move |_| slot.answer(DISCONNECTED));
             }
             let incarnation = cluster.world.nodes[node].incarnation;
-            let service = cluster.transactions.service(&cluster.world, node);
             spawn(async move {
-                let result = match service {
-                    Some(service) => service.serve(request, deadline).await,
-                    None => coordinator.serve(request, deadline).await,
-                };
+                let result = coordinator.serve(request, deadline).await;
                 harness.after_network_delay(false, lag_ns, move |cluster| {
                     slot.answer(
                         cluster.world.nodes[node]

@@ -17,13 +17,15 @@
 //! | `p` to `t` | 1, 2, 3 | is frozen |
 //! | from `t` | 1, 2, 3 | is moving to node 4 |
 //!
-//! A release leaves out what it does not have: 0.2 has no transactions and no merges, and 0.1 has only puts. If
-//! `FLOE_FOUNDER` names another release's `floe`, that one bootstraps the cluster, and the upgrade is never finished.
+//! The archives of older releases were written by earlier versions of this file, and lack what those releases did not
+//! have: 0.2 had no transactions and no merges, and 0.1 only puts.
 
 use super::{ACCOUNTS, accounts, value_of};
-use crate::fixture::{GUARD, Processes, await_cluster, await_settled, eventually, released_floe, temp_dir};
+use crate::fixture::{
+    GUARD, Processes, await_cluster, await_settled, await_that, eventually, released_floe, temp_dir,
+};
 use floe::remote::Connector;
-use floe::{Balance, Client, ClusterVersion, NodeId, WriteBatch};
+use floe::{Balance, Client, NodeId, WriteBatch};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -31,16 +33,9 @@ use std::{fs, thread};
 
 /// Small limits make the nodes flush and truncate their logs. With the long election timeout, a leader that has lost
 /// its quorum still accepts the orders.
-const SETTINGS: [(&str, &str); 8] = [
-    ("cores", "1"),
-    ("flush_log_bytes", "\"16KiB\""),
-    ("log_bytes_max", "\"64KiB\""),
-    ("election_timeout_min", "\"2s\""),
-    ("election_timeout_max", "\"3s\""),
-    ("wal.segment_bytes_min", "\"64KiB\""),
-    ("wal.segment_bytes_max", "\"64KiB\""),
-    ("wal.bytes_max", "\"512KiB\""),
-];
+const OPTIONS: &str = "--set cores=1 --set flush_log_bytes=16KiB --set log_bytes_max=64KiB \
+    --set election_timeout_min=2s --set election_timeout_max=3s --set wal.segment_bytes_min=64KiB \
+    --set wal.segment_bytes_max=64KiB --set wal.bytes_max=512KiB";
 const PREFIXES: [&str; 9] = ["0", "a", "b", "d", "h", "l", "q", "u", "w"];
 
 fn release() -> Command {
@@ -51,27 +46,18 @@ fn release() -> Command {
 #[ignore = "writes a fixture: see the header"]
 fn write_killed_cluster() {
     let dir = temp_dir();
-    // Release 0.1 had no command to split a shard, and could not grow a cluster.
-    let is_first = !release().args(["split", "--help"]).output().unwrap().status.success();
-    let mut cluster = if is_first { start_fixed(dir.path()) } else { start_growing(dir.path()) };
-    let release = Connector::default().ask_release(&cluster[1].address, GUARD).unwrap();
+    let mut cluster = start(dir.path());
     let client = cluster.client();
 
     let mut keys = put_rows(&client, 0..50);
-    if release >= ClusterVersion::V0_2 {
-        place_shards(&mut cluster, &client);
-    }
+    place_shards(&mut cluster, &client);
     cluster[3].kill();
     let client = Client::connect(&[&cluster[1].address]).unwrap().with_timeout(GUARD);
     keys.extend(put_rows(&client, 50..300));
-    if release >= ClusterVersion::V0_2 {
-        client.admin().split_blocking("b").unwrap();
-    }
-    if release >= ClusterVersion::V0_3 {
-        client.admin().merge_blocking("v").unwrap();
-    }
+    client.admin().split_blocking("b").unwrap();
+    client.admin().merge_blocking("v").unwrap();
 
-    let counters = kill_under_load(&mut cluster, &client, release, &mut keys);
+    let counters = kill_under_load(&mut cluster, &client, &mut keys);
     fs::write(dir.path().join("keys.txt"), keys.join("\n") + "\n").unwrap();
     fs::write(dir.path().join("counters.txt"), counters).unwrap();
     let archive = std::env::var("FLOE_ARCHIVE").unwrap();
@@ -80,32 +66,14 @@ fn write_killed_cluster() {
     assert!(tar.arg(dir.path()).arg(".").status().unwrap().success());
 }
 
-fn start_fixed(dir: &Path) -> Processes {
-    let settings = String::from_iter(SETTINGS.map(|(name, value)| format!("{name} = {value}\n")));
-    let mut cluster = Processes::prepare(dir, 3, &format!("shards = 4\n{settings}"));
-    cluster.start_together(release);
-    cluster
-}
-
-fn options() -> String {
-    String::from_iter(SETTINGS.map(|(name, value)| format!(" --set {name}={}", value.trim_matches('"'))))
-}
-
-fn start_growing(dir: &Path) -> Processes {
-    let has_founder = std::env::var_os("FLOE_FOUNDER").is_some();
-    let founder = || if has_founder { released_floe("FLOE_FOUNDER") } else { release() };
+fn start(dir: &Path) -> Processes {
     let mut cluster = Processes::new(dir);
-    cluster.add(&format!("--new --set boundaries=c,g,k,p,t,v {}", options())).start_with(founder());
+    cluster.add(&format!("--new --set boundaries=c,g,k,p,t,v {OPTIONS}")).start_with(release());
     for _ in 2..=3 {
-        cluster.add_joining(&options()).start_with(founder());
+        cluster.add_joining(OPTIONS).start_with(release());
     }
-    cluster[1].options = format!("--join {} {}", cluster[2].address, options());
+    cluster[1].options = format!("--join {} {OPTIONS}", cluster[2].address);
     await_settled(&cluster.client(), 3);
-    if has_founder {
-        for node in 1..=3 {
-            cluster[node].start_with(release());
-        }
-    }
     cluster
 }
 
@@ -115,7 +83,7 @@ fn place_shards(cluster: &mut Processes, client: &Client) {
     let mut policy = await_settled(client, 3).policy;
     policy.balance = Balance::Off;
     admin.set_policy(policy).wait().unwrap();
-    cluster.add_joining(&options()).start_with(release());
+    cluster.add_joining(OPTIONS).start_with(release());
     await_settled(client, 4);
     for key in ["h", "l"] {
         admin.move_replica_blocking(client.shard_of(key), NodeId(2), NodeId(4)).unwrap();
@@ -132,12 +100,7 @@ fn put_rows(client: &Client, rows: std::ops::Range<u32>) -> Vec<String> {
 }
 
 /// Runs the load, stalls the cluster and kills it. Adds to `keys`, and returns the text of `counters.txt`.
-fn kill_under_load(
-    cluster: &mut Processes,
-    client: &Client,
-    release: ClusterVersion,
-    keys: &mut Vec<String>,
-) -> String {
+fn kill_under_load(cluster: &mut Processes, client: &Client, keys: &mut Vec<String>) -> String {
     let client = &client.with_timeout(Duration::from_secs(8));
     // If the stall fails, nothing kills the cluster, and the callers must still end.
     let deadline = Instant::now() + Duration::from_secs(30);
@@ -153,11 +116,9 @@ fn kill_under_load(
             })
         });
         let mut counters = Vec::new();
-        if release >= ClusterVersion::V0_2 {
-            let add = || count_successes(&|_| client.exactly_once().add_blocking("a/count", 1).is_ok());
-            counters.push(("a/count".to_owned(), scope.spawn(add)));
-        }
-        for [from, to] in (0..ACCOUNTS).map(accounts).filter(|_| release >= ClusterVersion::V0_3) {
+        let add = || count_successes(&|_| client.exactly_once().add_blocking("a/count", 1).is_ok());
+        counters.push(("a/count".to_owned(), scope.spawn(add)));
+        for [from, to] in (0..ACCOUNTS).map(accounts) {
             // The shard of the first key decides, so the other one keeps its lock while the first has no quorum.
             let batch = WriteBatch::new().add(to.clone(), 1).add(from, -1).clone();
             let transfer = move |_| client.exactly_once().write_across_blocking(&batch).is_ok();
@@ -165,11 +126,8 @@ fn kill_under_load(
         }
 
         thread::sleep(Duration::from_secs(1));
-        if release >= ClusterVersion::V0_2 {
-            stall(cluster, client, release);
-        }
-        let running = if release >= ClusterVersion::V0_2 { &[1, 2, 4][..] } else { &[1, 2] };
-        cluster.kill(running);
+        stall(cluster, client);
+        cluster.kill(&[1, 2, 4]);
 
         keys.extend((0..puts.join().unwrap() as u32).map(late_key));
         String::from_iter(counters.into_iter().map(|(key, caller)| {
@@ -181,7 +139,7 @@ fn kill_under_load(
 }
 
 /// Freezes node 4, starts the operations that need it, and checks that each has stopped halfway.
-fn stall(cluster: &Processes, client: &Client, release: ClusterVersion) {
+fn stall(cluster: &Processes, client: &Client) {
     let admin = client.admin();
     let moved = client.shard_of("u");
     // The two leaders must not be on node 4.
@@ -196,18 +154,11 @@ fn stall(cluster: &Processes, client: &Client, release: ClusterVersion) {
     thread::scope(|scope| {
         let admin = || impatient.admin();
         scope.spawn(move || admin().split_blocking("i").unwrap_err());
-        if release >= ClusterVersion::V0_3 {
-            scope.spawn(move || admin().merge_blocking("p").unwrap_err());
-        }
+        scope.spawn(move || admin().merge_blocking("p").unwrap_err());
     });
     await_cluster(client, |status| !status.moves.is_empty() && status.splits_pending > 0);
-    if release >= ClusterVersion::V0_3 {
-        assert!(impatient.get_blocking("q/0000").is_err(), "the shard is not frozen");
-        let locked =
-            |node: usize| Connector::default().ask_locked_keys(&cluster[node].address, GUARD).unwrap();
-        // A node reports a lock only when it is overdue.
-        crate::fixture::await_that("a key is locked", || {
-            [1, 2].into_iter().any(|node| !locked(node).is_empty())
-        });
-    }
+    assert!(impatient.get_blocking("q/0000").is_err(), "the shard is not frozen");
+    let locked = |node: usize| Connector::default().ask_locked_keys(&cluster[node].address, GUARD).unwrap();
+    // A node reports a lock only when it is overdue.
+    await_that("a key is locked", || [1, 2].into_iter().any(|node| !locked(node).is_empty()));
 }

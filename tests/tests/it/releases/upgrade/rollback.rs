@@ -1,10 +1,10 @@
-//! Checks that until an upgrade is finished, nodes can be rolled back to their previous release, from 0.3.0 on.
+//! Checks that until an upgrade is finished, nodes can be rolled back to the previous release.
 
-use super::grow_cluster;
+use super::{grow_cluster, previous_release};
 use crate::data::watches::Mirror;
 use crate::fixture::{
     GUARD, Processes, await_cluster, await_settled, await_that, client_at, eventually, floe, holds,
-    released_floe, stdout_of_line, temp_dir, wal_snapshots,
+    stdout_of_line, temp_dir,
 };
 use floe::{Client, ClusterVersion, Mutation, NodeState, WriteBatch};
 use floe_core::placement::Registry;
@@ -13,99 +13,12 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-mod last_release {
-    use super::*;
-
-    fn previous_release() -> Command {
-        released_floe("FLOE_0_6")
-    }
-
-    #[test]
-    #[ignore = "needs release 0.6.0: FLOE_0_6=$(.ci/release 4212052c) cargo test --workspace last_release -- --ignored"]
-    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_6);
-    }
-
-    #[test]
-    #[ignore = "needs release 0.6.0, as above"]
-    fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(previous_release);
-    }
-}
-
-mod release_0_5 {
-    use super::*;
-
-    fn previous_release() -> Command {
-        released_floe("FLOE_0_5")
-    }
-
-    #[test]
-    #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace release_0_5 -- --ignored"]
-    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_5);
-    }
-
-    #[test]
-    #[ignore = "needs release 0.5.0, as above"]
-    fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(previous_release);
-    }
-}
-
-mod release_0_4 {
-    use super::*;
-
-    fn previous_release() -> Command {
-        released_floe("FLOE_0_4")
-    }
-
-    #[test]
-    #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace release_0_4 -- --ignored"]
-    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_4);
-    }
-
-    #[test]
-    #[ignore = "needs release 0.4.0, as above"]
-    fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(previous_release);
-    }
-}
-
-mod release_0_3 {
-    use super::*;
-
-    fn previous_release() -> Command {
-        released_floe("FLOE_0_3")
-    }
-
-    #[test]
-    #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace release_0_3 -- --ignored"]
-    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_3);
-    }
-
-    #[test]
-    #[ignore = "needs release 0.3.0, as above"]
-    fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(previous_release);
-    }
-}
-
 fn value(row: i64) -> String {
     format!("{row} ").repeat(100)
 }
 
-/// Watches and expiry are rejected below cluster version 0.4. From then on they work with any mix of releases.
-fn check_watches_and_expiry(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
-    if version < ClusterVersion::V0_4 {
-        for command in [&["watch", "--once"][..], &["ttl", "logs/", "1d"]] {
-            let message = cluster.stderr_of_failure(command);
-            assert!(message.contains("`floe upgrade finish`"), "{message}");
-        }
-        return;
-    }
+/// Watches and expiry work with any mix of releases.
+fn check_watches_and_expiry(cluster: &Processes, mirror: &mut Mirror) {
     let client = cluster.client().exactly_once();
     client.admin().set_ttl_blocking("logs/".."logs0", Some(Duration::from_secs(1))).unwrap();
     client.put_blocking("logs/1", "expires").unwrap();
@@ -134,9 +47,10 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
     rows
 }
 
-/// Under load, upgrades all nodes, rolls them back, upgrades them again, and finishes the upgrade. `version` is the
-/// cluster version of the `previous_release` release.
-fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: ClusterVersion) {
+/// Under load, upgrades all nodes, rolls them back, upgrades them again, and finishes the upgrade.
+#[test]
+#[ignore = "needs the previous release: see the header of upgrade.rs"]
+fn cluster_under_load_survives_upgrade_rollback_and_finish() {
     let mut mirror = Mirror::default();
     let dir = temp_dir();
     let options = "--set flush_log_bytes=32KiB";
@@ -144,7 +58,7 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
     let addresses = cluster.addresses();
     let client = cluster.client().exactly_once();
     await_settled(&client, 3);
-    check_watches_and_expiry(&cluster, version, &mut mirror);
+    check_watches_and_expiry(&cluster, &mut mirror);
     let (running, stop) = channel();
     let writer = client.clone();
     let writer = std::thread::spawn(move || load(&writer, &stop));
@@ -153,15 +67,12 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
             cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
             cluster[node].await_exit();
             cluster[node].start_with(release());
-            assert!(await_settled(&client, 3).version <= version);
+            assert_eq!(await_settled(&client, 3).version, ClusterVersion::PREVIOUS);
             if node == 2 {
-                check_upgrade_cannot_finish(&client, version);
-                check_mutations(&cluster, version);
-                check_watches_and_expiry(&cluster, version, &mut mirror);
+                check_upgrade_cannot_finish(&client);
+                check_mutations(&cluster);
+                check_watches_and_expiry(&cluster, &mut mirror);
             }
-        }
-        if version < ClusterVersion::V0_5 {
-            assert!(wal_snapshots(&cluster[1].data).is_empty(), "that release rejects snapshots in the WAL");
         }
         // The next round's release has to read the state that these splits and merges leave behind.
         client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
@@ -170,12 +81,9 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
         stdout_of_line(&addresses[0], &format!("backup {}", backup.display()));
         assert!(previous_release().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
     }
-    if version < ClusterVersion::NEWEST {
-        finish_upgrade(&cluster, version, &mut mirror);
-        let joined = cluster.add_joining(options).command(previous_release()).output().unwrap();
-        let rejection = format!("runs release {version}: upgrade it");
-        assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
-    }
+    finish_upgrade(&cluster, &mut mirror);
+    let joined = cluster.add_joining(options).command(previous_release()).output().unwrap();
+    assert!(String::from_utf8_lossy(&joined.stderr).contains("runs release 0.6: upgrade it"), "{joined:?}");
     drop(running);
     let rows = writer.join().unwrap();
     assert!(rows > 50 && client.add_blocking("count", 0).unwrap() == rows, "{rows} rows");
@@ -193,53 +101,43 @@ fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: Clus
     eventually(|| holds(older_client(), |output| output.status.success()));
 }
 
-/// Raises a cluster whose nodes all run this build from `version` to the newest one.
-fn finish_upgrade(cluster: &Processes, version: ClusterVersion, mirror: &mut Mirror) {
+/// Raises a cluster whose nodes all run this build to the newest one.
+fn finish_upgrade(cluster: &Processes, mirror: &mut Mirror) {
     let addresses = cluster.addresses();
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
     let says = |part: &str| {
         eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)))
     };
-    says(&format!("cluster version: {version}\n"));
-    says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
-    check_watches_and_expiry(cluster, version, mirror);
-    assert_eq!(stdout_of_line(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
+    says("cluster version: 0.6\n");
+    says("nodes on release 0.7: 1, 2, 3\nall nodes run release 0.7: `floe upgrade finish`");
+    check_watches_and_expiry(cluster, mirror);
+    assert_eq!(stdout_of_line(&addresses[1], "upgrade finish"), "the cluster's version is 0.7\n");
     for node in 1..=3 {
         await_stored_version(&cluster[node].data);
     }
-    check_watches_and_expiry(cluster, ClusterVersion::NEWEST, mirror);
-    check_mutations(cluster, ClusterVersion::NEWEST);
-    await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
+    check_watches_and_expiry(cluster, mirror);
+    check_mutations(cluster);
 }
 
-/// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4 or
-/// later, which reports success because the cluster already has the newest version that it knows.
-fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
-    match client.with_timeout(GUARD / 6).admin().finish_upgrade().wait() {
-        Ok(()) => assert!(version >= ClusterVersion::V0_4),
-        Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
+/// While releases are mixed, the request is rejected. A placement driver of the previous release reports success
+/// instead, because the cluster already has the newest version that it knows.
+fn check_upgrade_cannot_finish(client: &Client) {
+    if let Err(rejection) = client.with_timeout(GUARD / 6).admin().finish_upgrade().wait() {
+        assert!(rejection.to_string().contains(" release"), "{rejection}");
     }
-    assert!(await_settled(client, 3).version <= version);
+    assert_eq!(await_settled(client, 3).version, ClusterVersion::PREVIOUS);
 }
 
-/// An older replica would stop at a log entry that it does not know, or apply it differently. So mutations are rejected
-/// below cluster version 0.5, and keep the rules of that release until the upgrade is finished.
-fn check_mutations(cluster: &Processes, version: ClusterVersion) {
+/// All replicas must follow the same rules for mutations and appends, whichever node receives them.
+fn check_mutations(cluster: &Processes) {
     let no_op = WriteBatch::new().mutate("mutated", Mutation::Max("a".into())).clone();
-    if version < ClusterVersion::V0_5 {
-        let client = cluster.client();
-        let error = || client.write_blocking(&no_op).unwrap_err().to_string();
-        eventually(|| holds(error(), |text| text.contains("`floe upgrade finish`")));
-        return;
-    }
     for address in cluster.addresses() {
         let client = client_at(&address).exactly_once();
         let before = client.put_blocking("mutated", "b").unwrap();
         client.write_blocking(&no_op).unwrap().written().unwrap();
         let after = client.get_versioned_blocking("mutated").unwrap().unwrap().version;
-        assert_eq!(after == before, version >= ClusterVersion::V0_6);
+        assert_eq!(after, before);
 
-        // The nodes of the two releases expect different primary keys for an append.
         let append = |tx: floe::Transaction| Ok::<_, floe::TransactError>(tx.append("queue/", "job"));
         let key = client.transact_blocking(append).unwrap().get().unwrap();
         assert_eq!(client.get_blocking(key), Ok(Some("job".into())));
@@ -256,9 +154,11 @@ fn await_stored_version(data: &Path) {
     eventually(|| holds(stored_version(), |version| *version == ClusterVersion::NEWEST));
 }
 
-/// Moves all shards to a node of this build, then to one of the `previous_release` release, and to this build again.
+/// Moves all shards to a node of this build, then to one of the previous release, and to this build again.
 /// Each move must transfer SSTable files unchanged.
-fn move_tables_both_ways(previous_release: fn() -> Command) {
+#[test]
+#[ignore = "needs the previous release: see the header of upgrade.rs"]
+fn sstables_transfer_unchanged_between_releases() {
     let dir = temp_dir();
     let options = "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1";
     let mut cluster = Processes::new(dir.path());

@@ -61,11 +61,11 @@ fn encoded(messages: &[PeerMessage]) -> Vec<u8> {
 }
 
 #[test]
-fn plain_encoder_produces_the_same_bytes_as_the_general_one() {
+fn each_kind_of_plain_message_round_trips() {
     for ids in [0..1, 1..2, 2..3, 3..4, 4..5, 0..400] {
         let mut frames = PlainFrames::default();
         let messages = Vec::from_iter(ids.clone().map(|id| add(&mut frames, id)));
-        assert!(frames.finish().concat() == encoded(&messages), "{ids:?}");
+        assert!(decoded(&frames.finish().concat()).0.concat() == messages, "{ids:?}");
     }
     assert!(PlainFrames::default().finish().is_empty());
 }
@@ -75,13 +75,13 @@ fn many_plain_messages_are_split_into_frames_in_order() {
     let mut frames = PlainFrames::default();
     let messages = Vec::from_iter((0..12_000).map(|id| add(&mut frames, id)));
     let (frames, plain) = decoded(&frames.finish().concat());
-    assert_eq!((frames.len(), plain), (3, messages.len()));
+    assert_eq!((frames.len(), plain), (2, messages.len()));
     assert!(frames.concat() == messages);
 }
 
 #[test]
 fn mixed_short_and_full_rows_round_trip_in_order() {
-    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    let mut frames = PlainFrames::default();
     // The timeouts, epochs and shards of the large ids do not fit into short rows.
     let ids = (0..12_000).flat_map(|id| [id, id << (id % 22)]);
     let messages = Vec::from_iter(ids.map(|id| add(&mut frames, id)));
@@ -97,7 +97,7 @@ fn transaction_gets_and_their_responses_round_trip_between_plain_messages() {
     let op = get.with("key".into());
     assert_eq!(UnlockedGet::of(&op), Some((get, &"key".into())));
 
-    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    let mut frames = PlainFrames::default();
     assert!(frames.unlocked_get(1, 5_000, get, b"key"));
     assert!(!frames.unlocked_get(2, 5_000, get, &[0; COPY_BYTES_MAX]), "the key is too long");
     assert!(!frames.unlocked_get(2, Nanos::MAX, get, b"key"), "the timeout is too long");
@@ -121,23 +121,20 @@ fn transaction_gets_and_their_responses_round_trip_between_plain_messages() {
 }
 
 #[test]
-fn short_rows_are_sent_only_from_protocol_8() {
-    let bytes_per_message = |version| {
-        let mut frames = PlainFrames::new(ProtocolVersion(version));
-        for id in 0..1000 {
-            frames.request(id, 999, PlainRequest::Write { shard: ShardId(1) }, b"");
-        }
-        for id in 0..1000 {
-            frames.written(id, id);
-        }
-        frames.finish().concat().len() / 2000
-    };
-    assert_eq!([7, 8].map(bytes_per_message), [122, 24]);
+fn small_write_and_its_response_take_24_bytes_each() {
+    let mut frames = PlainFrames::default();
+    for id in 0..1000 {
+        frames.request(id, 999, PlainRequest::Write { shard: ShardId(1) }, b"");
+    }
+    for id in 0..1000 {
+        frames.written(id, id);
+    }
+    assert_eq!(frames.finish().concat().len() / 2000, 24);
 }
 
 #[test]
 fn short_request_for_the_meta_shard_is_neither_sent_nor_accepted() {
-    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    let mut frames = PlainFrames::default();
     frames.request(1, 0, PlainRequest::Write { shard: ShardId::META }, b"control");
     assert_eq!(decoded(&frames.finish().concat()).1, 0);
 

@@ -1,6 +1,8 @@
-//! The table list format of releases up to 0.3.0, which is that of the lsm-tree crate. It is still written until
-//! the upgrade is finished. Each list is a separate file, and `current` is replaced by a rename to point to the
-//! newest.
+//! Reads the table list of a tree that has not changed since cluster version 0.3. Opening the tree converts it: the new
+//! list is written and synced, and only then are the old files deleted. A valid new list always wins, so a crash can
+//! interrupt any step.
+//!
+//! The old format is that of the lsm-tree crate. Each list is a separate file, and `current` points to the newest.
 //!
 //! ```text
 //! current      number u64 | XXH3-128 of the file v<number> | 0 u8
@@ -9,15 +11,11 @@
 //! identities   tables x { low half of the checksum u64 | identity u64 }
 //! ```
 //!
-//! The oldest run is stored in the last level and all others in the first. An SSTable's *base* is added to the
-//! sequence numbers of its rows, which places them above the rows of all older runs.
-//!
 //! This format can only refer to whole SSTables, so each extent is the intersection of its SSTable with the shard's
 //! key range. The snapshot of the last flush is stored as the newest row of the key [`END`].
 //!
 //! Startup cannot afford to verify the checksum of every SSTable, so `identities` records which identity belongs to
-//! each checksum. That file is only a cache. It is never synced, and an SSTable without a matching entry is read in
-//! full. Earlier releases ignore it.
+//! each checksum. That file is only a cache, and an SSTable without a matching entry is read in full.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -25,64 +23,73 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::{Buf, BufMut, Bytes};
-use floe_os::vfs::{DataPath, OpenOptions};
+use bytes::{Buf, Bytes};
+use floe_os::vfs::DataPath;
 use floe_shard::open_dump_with;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::StoreError;
-use crate::format::sections;
-use crate::tree::extent::{Extent, Run, tables_of};
+use crate::tree::extent::{Extent, Run};
 use crate::tree::folder::TreeFolder;
-use crate::tree::list::{FlushRecord, check_order};
+use crate::tree::list::{FlushRecord, check_order, trim_to_range};
 use crate::tree::lookup::{find, tables_covering};
 use crate::tree::table::Table;
 use crate::tree::verify::{self, Sections};
 use crate::tree::{END, ReadTier};
 
-pub(super) const CURRENT: &str = "current";
-/// The temporary file that is renamed to `current`.
+const CURRENT: &str = "current";
+/// The temporary file that was renamed to `current`.
 const DRAFT: &str = ".tmp";
-pub(super) const IDENTITIES: &str = "identities";
+const IDENTITIES: &str = "identities";
 const IDENTITIES_BYTES_MAX: u64 = 4 << 20;
-const LEVELS: u8 = 7;
 
 /// The number and checksum of each SSTable, grouped by run.
 type Listed = Vec<Vec<(u64, u128)>>;
 
-/// Durably writes a list and makes it the current one. A list number must never be reused.
-pub(super) fn write(dir: &DataPath, number: u64, runs: &[Run]) -> io::Result<()> {
-    let list = encode(runs);
-    for (name, bytes) in [(&*name_of(number), &list), (DRAFT, &current_for(number, &list))] {
-        dir.join(name).write_synced(bytes)?;
-    }
-    // The list's directory entry must be durable before `current` points to it.
-    dir.sync()?;
-    dir.join(DRAFT).rename(&dir.join(CURRENT))?;
-    dir.sync()?;
-    record_identities(dir, runs);
-    Ok(())
+/// Whether the tree in `dir` may have an old list. If that is unknown, reading it reports the actual error.
+pub(super) fn may_have_list(dir: &DataPath) -> bool {
+    [CURRENT, IDENTITIES].iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
 }
 
-pub(super) fn write_initial_files(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
+/// Reads a tree's old list, and returns its last flush and its runs.
+pub(super) fn read_list(
+    folder: &Arc<TreeFolder>,
+    verify_bytes_left: &AtomicU64,
+) -> Result<(Option<FlushRecord>, Vec<Run>), StoreError> {
+    let runs = open(folder, read(&folder.path)?, verify_bytes_left)?;
+    let head = head_in(&folder.path, &runs)?;
+    let runs = match &head {
+        Some(head) => trim_to_range(&runs, &head.flushed.keys),
+        None => runs,
+    };
+    Ok((head, runs))
+}
+
+/// Returns the numbers of the SSTables in a tree's old list.
+pub(super) fn table_numbers(dir: &DataPath) -> Result<Vec<u64>, StoreError> {
+    Ok(read(dir)?.into_iter().flatten().map(|(number, _)| number).collect())
+}
+
+/// Stores an old list that a leader of release 0.6 has sent, for [`read_list`] to convert.
+pub(super) fn store_received_list(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
     dir.join(name_of(number)).write(list)?;
     dir.join(CURRENT).write(&current_for(number, list))
 }
 
-/// Whether a file belongs to this format and is obsolete, given that the list numbered `kept` is current.
-pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
-    if name.starts_with(DRAFT) {
-        return true;
-    }
-    let number = name.strip_prefix('v').and_then(|digits| digits.parse().ok());
-    match number {
-        Some(number) if name_of(number) == name => Some(number) != kept,
-        _ => kept.is_none() && [CURRENT, IDENTITIES].contains(&name),
-    }
+/// Returns the files of old lists in a tree's directory.
+pub(super) fn list_files(dir: &DataPath) -> impl Iterator<Item = DataPath> {
+    let is_old = |name: &str| {
+        let number = name.strip_prefix('v').and_then(|digits| digits.parse().ok());
+        number.is_some_and(|number| name_of(number) == name)
+            || name.starts_with(DRAFT)
+            || [CURRENT, IDENTITIES].contains(&name)
+    };
+    let entries = dir.list().unwrap_or_default().into_iter();
+    entries.filter(move |path| is_old(&path.file_name().to_string_lossy()) && !path.is_dir())
 }
 
 /// Opens the listed SSTables, and checks that each file is the one that the list refers to.
-pub(super) fn open(
+fn open(
     folder: &Arc<TreeFolder>,
     listed: Listed,
     verify_bytes_left: &AtomicU64,
@@ -99,13 +106,10 @@ pub(super) fn open(
         .map(|run| run.into_iter().map(open).collect())
         .collect::<Result<Vec<Run>, StoreError>>()?;
     check_order(&folder.path.join(CURRENT), &runs)?;
-    if tables_of(&runs).iter().any(|table| recorded(table) != Some(table.summary.identity)) {
-        record_identities(&folder.path, &runs);
-    }
     Ok(runs)
 }
 
-pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<FlushRecord>, StoreError> {
+fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<FlushRecord>, StoreError> {
     let found = find(tables_covering(runs, &END), &END, ReadTier::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
     let (head, ..) = open_dump_with(&snapshot)
@@ -130,18 +134,6 @@ fn check(table: &Table, recorded: Option<u64>, verify_bytes_left: &AtomicU64) ->
     Ok(())
 }
 
-fn record_identities(dir: &DataPath, runs: &[Run]) {
-    let pairs = runs
-        .iter()
-        .flatten()
-        .flat_map(|extent| [extent.table.checksum as u64, extent.table.summary.identity]);
-    let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
-    // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.
-    let file = dir.join(IDENTITIES).open_with(OpenOptions::WRITE_OR_CREATE);
-    // A failure only makes the next startup slower.
-    _ = file.and_then(|file| file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)));
-}
-
 fn read_identities(dir: &DataPath) -> io::Result<BTreeMap<u64, u64>> {
     let mut file = dir.join(IDENTITIES).open()?;
     let mut bytes = vec![0; file.stat()?.len.min(IDENTITIES_BYTES_MAX) as usize];
@@ -159,40 +151,6 @@ fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
     [&number.to_le_bytes()[..], &xxh3_128(list).to_le_bytes(), &[0]].concat()
 }
 
-pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
-    let sequence_count =
-        |run: &Run| 1 + run.iter().map(|extent| extent.table.summary.sequence_max).max().unwrap_or(0);
-    let mut tables = vec![LEVELS];
-    let mut base = runs.iter().map(sequence_count).sum::<u64>();
-    let mut levels: [&[Run]; LEVELS as usize] = Default::default();
-    (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
-    for level in levels {
-        tables.put_u8(level.len().try_into().expect("flushes stall before a tree has 256 runs"));
-        for run in level {
-            base -= sequence_count(run);
-            tables.put_u32_le(run.len() as u32);
-            for table in run.iter().map(|extent| &extent.table) {
-                tables.put_u64_le(table.number);
-                tables.put_u8(0);
-                tables.put_u128_le(table.checksum);
-                tables.put_u64_le(base);
-            }
-        }
-    }
-    let named: [(&str, &[u8]); _] = [
-        ("format_version", &[3]),
-        ("crate_version", b"3.1.10"),
-        ("tree_type", &[0]),
-        ("level_count", &[LEVELS]),
-        ("filter_hash_type", &[0]),
-        ("tables", &tables),
-        ("blob_files", &[0; 4]),
-        ("blob_gc_stats", &[0; 4]),
-    ];
-    let ending = sections::encode_footer(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
-    [named.map(|(_, bytes)| bytes).concat(), ending].concat()
-}
-
 fn decode(mut bytes: &[u8]) -> Option<Listed> {
     let mut runs = Vec::new();
     for _level in 0..bytes.try_get_u8().ok()? {
@@ -207,8 +165,8 @@ fn decode(mut bytes: &[u8]) -> Option<Listed> {
     Some(runs)
 }
 
-/// Returns the number and the contents of the list that `current` points to.
-pub(super) fn read(dir: &DataPath) -> Result<(u64, Listed), StoreError> {
+/// Returns the contents of the list that `current` points to.
+fn read(dir: &DataPath) -> Result<Listed, StoreError> {
     let path = dir.join(CURRENT);
     let current = path.read().map_err(StoreError::reading(&path, 0))?;
     let number = (&current[..])
@@ -221,5 +179,5 @@ pub(super) fn read(dir: &DataPath) -> Result<(u64, Listed), StoreError> {
     }
     let offset = Sections::read(&verify::open(&named)?, &named)?.require("tables")?.offset;
     let listed = list.get(offset as usize..).and_then(decode);
-    Ok((number, listed.ok_or_else(|| StoreError::corrupt_at(&named, offset, "it lists no tables"))?))
+    listed.ok_or_else(|| StoreError::corrupt_at(&named, offset, "it lists no tables"))
 }
