@@ -237,7 +237,8 @@ impl Connector {
             boot_epoch: hello.boot_epoch,
         };
         match self.ask_node(endpoint, request, limit).map_err(unanswered)? {
-            Ok(ControlReply::RecordStore) | Ok(_) => Err(mismatched_response()),
+            Ok(ControlReply::RecordStore) => Ok(()),
+            Ok(_) => Err(mismatched_response()),
             Err(error) => Err(error.into()),
         }
     }

@@ -139,6 +139,13 @@ fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
     assert!(begun.elapsed() < GUARD / 4, "a deadline of 2 s took {:?}", begun.elapsed());
 }
 
+/// `floe admit` sends this request, and only warns if it fails.
+#[test]
+fn node_confirms_that_it_has_recorded_a_directory() {
+    let cluster = cluster(3);
+    Connector::default().ask_to_record_store(cluster.address(1), cluster.address(2), GUARD).unwrap();
+}
+
 #[test]
 fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let cluster = cluster(3);
