@@ -73,7 +73,7 @@ struct Options {
     #[arg(long)]
     planted: bool,
     /// Give up on a planted bug after this many seeds.
-    #[arg(long, default_value_t = 500)]
+    #[arg(long, default_value_t = 1000)]
     planted_seeds: u64,
     /// Give up on a planted bug after this many of the explorer's scenarios.
     #[arg(long, default_value_t = 100_000)]
