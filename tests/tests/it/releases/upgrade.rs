@@ -71,15 +71,19 @@ fn cluster_below_the_previous_version_is_upgraded_only_as_a_whole() {
         await_cluster(&client, |status| status.version == ClusterVersion::NEWEST);
         assert_eq!(client.get_blocking("ice").unwrap().unwrap(), "floe");
 
-        // A node that was left behind is told what to do, and catches up once it is upgraded.
+        // The others say what to do about a node that was left behind, and it catches up once it is upgraded.
         cluster[3].start_with(running());
         await_that("node 3 is rejected", || {
-            cluster[3].log().contains("runs release 0.7") || cluster[3].log().contains("upgrade it")
+            let log = cluster[1].log();
+            log.contains("a release before 0.6: upgrade the cluster")
+                || log.contains("release 0.6: upgrade it")
         });
         cluster[3].start();
         await_settled(&client, 3);
         cluster[3].stop();
-        assert!(failure_of(&mut cluster[3].command(running())).contains("its format version is 5"));
+        // The old release stops at whichever it reads first, the copy of the registry or the boot record.
+        let failure = failure_of(&mut cluster[3].command(running()));
+        assert!(failure.contains("cluster.floe") || failure.contains("its format version is 5"), "{failure}");
     }
 }
 
