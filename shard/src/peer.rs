@@ -14,10 +14,6 @@ use crate::request::{Answer, Request};
 use bytes::Bytes;
 use floe_raft::{FollowerStamp, LeaderStamp, Mark, Message, ReplicaId, Term};
 
-/// A special request id in an answer. The answer then applies to every unanswered request on the connection, and to
-/// all later ones. Nodes send it before they close a connection.
-pub const ALL_OTHERS: u64 = u64::MAX;
-
 /// Everything that one core sends to another in one turn. It is one frame on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerBatch {
@@ -232,7 +228,7 @@ pub enum PeerMessage {
     },
     /// The answer to a forwarded request.
     Answer {
-        /// The id of the request, or [`ALL_OTHERS`].
+        /// The id of the request.
         id: u64,
         /// The outcome.
         answer: Answer,

@@ -5,8 +5,8 @@
 //! `is_retryable` means the same on every type: the same call may succeed later, and repeating it cannot apply a
 //! write twice. Its matches are exhaustive, so that whoever adds a variant has to make that decision.
 //!
-//! Applications built against earlier releases expect a stopped node to report `Unavailable`, so that case has no
-//! variant of its own. `is_retryable` recognizes it by its text, `NODE_STOPPED`.
+//! Programs expect a stopped node to report `Unavailable`, so that case has no variant of its own.
+//! `is_retryable` recognizes it by its text, `NODE_STOPPED`.
 
 use crate::op::{NODE_STOPPED, Reply};
 use floe_shard::CommandError;
@@ -23,7 +23,7 @@ pub enum ClusterError {
     /// The role in the client's certificate lacks the permission that the text names. Nothing was changed.
     #[error("denied: {0}")]
     Denied(String),
-    /// The cluster has no meta shard yet, because not all of its founders have started. Nothing was changed.
+    /// The cluster has no meta shard yet. Nothing was changed.
     #[error("the cluster has no meta shard: {0}")]
     NoMetaShard(String),
     /// No response arrived, for the given reason. If the call asked for a change, that change may have been made.

@@ -43,8 +43,8 @@
 //!   move.
 //! - A replica that was removed without noticing has no leader, and says so in its reports. The placement driver
 //!   responds with the applied descriptor that removed it.
-//! - `Engine::status`, `Engine::leaders` and the shard map omit the meta shard, because applications built against
-//!   earlier releases use them to count their shards.
+//! - `Engine::status`, `Engine::leaders` and the shard map omit the meta shard, because applications use them to count
+//!   their own shards.
 //!
 //! # Submodules
 //!

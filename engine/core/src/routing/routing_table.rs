@@ -122,11 +122,6 @@ impl RoutingTable {
         self.map().get(shard).map(drop).ok_or_else(unknown)
     }
 
-    /// How many descriptors the routing table has learned.
-    pub fn learned(&self) -> usize {
-        self.journal.lock().len()
-    }
-
     /// Encodes the next descriptors that were learned after the first `count` ones.
     pub(crate) fn since(&self, count: u64) -> Vec<Vec<u8>> {
         let journal = self.journal.lock();

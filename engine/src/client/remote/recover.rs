@@ -14,7 +14,7 @@ use floe_core::placement::recovery::{
     Recoverer, RecoveryError, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, RecoveryStep,
     Survey, SurveyPage,
 };
-use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlReply, ControlRequest};
 use floe_os::clock;
 
 /// The timeout for one request to a survivor, and for the probe that checks whether a lost node is still running.
@@ -254,11 +254,6 @@ impl<'a> RecoveryRun<'a> {
                 Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(RETRY_INTERVAL),
                 Ok(ControlReply::Recover(reply)) => return Ok(reply),
                 Ok(_) => return Err(mismatched_response()),
-                Err(ControlError::Unsupported) => {
-                    return Err(ClusterError::Refused(format!(
-                        "the node at {address} runs an older release: upgrade it first"
-                    )));
-                }
                 Err(error) => return Err(error.into()),
             }
         }

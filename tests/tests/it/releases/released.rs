@@ -217,13 +217,18 @@ fn fifth_release_cluster_resolves_staged_commits_and_replays_old_mutations() {
 }
 
 #[test]
-fn fifth_release_backup_can_be_restored() {
-    let temp = unpacked("fa894f9a.tar.gz");
-    let cluster = start_cluster(1, |node| node);
-    let client = cluster.client(1).with_timeout(GUARD);
-    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
-    assert_has_rows_and_pin(&client);
-    assert_has_rows_of_the_fifth_release(&client);
+fn backups_of_the_fifth_and_sixth_releases_can_be_restored() {
+    for (archive, has_ttl) in [("fa894f9a.tar.gz", false), ("4212052c.tar.gz", true)] {
+        let temp = unpacked(archive);
+        let cluster = start_cluster(1, |node| node);
+        let client = cluster.client(1).with_timeout(GUARD);
+        floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
+        assert_has_rows_and_pin(&client);
+        assert_has_rows_of_the_fifth_release(&client);
+        if has_ttl {
+            assert_eq!(client.admin().ttls_blocking().unwrap().len(), 1);
+        }
+    }
 }
 
 fn assert_has_rows_of_the_fifth_release(client: &Client) {
@@ -266,17 +271,6 @@ fn embedded_node_of_third_release_gets_the_newest_version_even_if_held_back() {
     let client = engine.client().with_timeout(GUARD);
     assert_eq!(client.admin().status().wait().unwrap().version, ClusterVersion::NEWEST);
     assert_eq!(client.get_blocking("sea").unwrap().unwrap(), "water");
-}
-
-#[test]
-fn sixth_release_backup_can_be_restored() {
-    let temp = unpacked("4212052c.tar.gz");
-    let cluster = start_cluster(1, |node| node);
-    let client = cluster.client(1).with_timeout(GUARD);
-    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
-    assert_has_rows_and_pin(&client);
-    assert_has_rows_of_the_fifth_release(&client);
-    assert_eq!(client.admin().ttls_blocking().unwrap().len(), 1);
 }
 
 #[test]

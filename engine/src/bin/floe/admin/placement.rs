@@ -3,9 +3,7 @@
 //! The cluster does the work, and a command only monitors it, so the work continues if the command is interrupted.
 
 use crate::Failure;
-use crate::admin::status::overview::{
-    empty_if_unsupported, listed, move_json, pin_json, policy_json, policy_text, stuck_lines,
-};
+use crate::admin::status::overview::{listed, move_json, pin_json, policy_json, policy_text, stuck_lines};
 use crate::cluster::Cluster;
 use crate::repair::members::parse_node_id;
 use clap::{Args, ValueEnum};
@@ -236,7 +234,7 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
             ));
         };
         let first = first.get_or_insert_with(|| now.clone());
-        let stuck = stuck_lines(&empty_if_unsupported(client.admin().stuck_orders().wait())?).join("\n");
+        let stuck = stuck_lines(&client.admin().stuck_orders().wait()?).join("\n");
         let outlook = if !stuck.is_empty() {
             stuck
         } else if cluster.moves.is_empty() && !cluster.hindrance.is_empty() {

@@ -2,7 +2,7 @@
 
 use crate::Failure;
 use crate::admin::placement::{poll_until, print_line};
-use crate::admin::status::overview::{empty_if_unsupported, stuck_lines};
+use crate::admin::status::overview::stuck_lines;
 use crate::bytes::ByteEncoding;
 use crate::cluster::Cluster;
 use crate::output::counted_are;
@@ -62,7 +62,7 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
         poll_until(|| match client.with_timeout(REQUEST_TIMEOUT).admin().split_all_blocking(&keys) {
             Err(ClusterError::Unanswered(_)) => {
                 let cluster = client.admin().status().wait()?;
-                let stuck = stuck_lines(&empty_if_unsupported(client.admin().stuck_orders().wait())?);
+                let stuck = stuck_lines(&client.admin().stuck_orders().wait()?);
                 let stuck = String::from_iter(stuck.iter().flat_map(|line| ["\n", line.as_str()]));
                 let left = cluster.splits_pending;
                 Ok(ControlFlow::Continue(format!(

@@ -233,7 +233,7 @@ impl ClusterSummary {
         let limit = args.cluster.request_timeout().min(QUERY_TIMEOUT);
         let mut stuck = Vec::new();
         let cluster = connector.ask_cluster(&queried.address, limit).and_then(|cluster| {
-            stuck = overview::empty_if_unsupported(connector.ask_stuck_orders(&queried.address, limit))?;
+            stuck = connector.ask_stuck_orders(&queried.address, limit)?;
             Ok(cluster)
         });
         let cluster = cluster.map_err(|error| error.to_string());

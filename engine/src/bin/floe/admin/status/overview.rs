@@ -2,20 +2,12 @@
 
 use crate::output::{counted, counted_are};
 use floe::cli::rows::escape;
-use floe::{ClusterError, ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
+use floe::{ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
 /// The maximum number of stuck orders that are listed individually.
 const STUCK_NAMED_MAX: usize = 8;
-
-/// Treats a rejected request for stuck orders as an empty list, because nodes of earlier releases do not support
-/// it.
-pub fn empty_if_unsupported(
-    reply: Result<Vec<StuckOrder>, ClusterError>,
-) -> Result<Vec<StuckOrder>, ClusterError> {
-    if matches!(reply, Err(ClusterError::Refused(_))) { Ok(Vec::new()) } else { reply }
-}
 
 pub fn stuck_lines(orders: &[StuckOrder]) -> Vec<String> {
     let more = orders.len().saturating_sub(STUCK_NAMED_MAX);
