@@ -195,7 +195,11 @@ fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
 
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut stores_now, mut background) = stores(dir.path());
+    // A condition on a cached row does not wait for the tables, so every second seed runs without a cache.
+    let has_cache = seed.is_multiple_of(2);
+    let cache_bytes = if has_cache { LsmSettings::default().cache_bytes } else { 0 };
+    let open = || Stores::open(dir.path(), &LsmSettings { cache_bytes, ..LsmSettings::default() }).unwrap();
+    let (mut stores_now, mut background) = open();
     let mut store = LsmStore::new(shard(), &stores_now);
     let mut model = MemoryStore::new();
     let mut random = RandomWorkload(Random::new(seed));
@@ -252,7 +256,7 @@ fn model_run(seed: u64) {
             // Restart the store, and replay the log entries that follow the latest snapshot.
             let hash = store.state_hash();
             drop((store, stores_now, background));
-            (stores_now, background) = stores(dir.path());
+            (stores_now, background) = open();
             store = LsmStore::new(shard(), &stores_now);
             let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
             background.remove_strays();
@@ -262,7 +266,7 @@ fn model_run(seed: u64) {
             assert_eq!(store.state_hash(), hash, "seed {seed}, reopened at {index}");
         }
     }
-    assert!(waited > 20, "only {waited} conditions had to wait for the tables");
+    assert!(has_cache || waited > 100, "only {waited} conditions had to wait for the tables");
     assert_eq!(all_rows(&*store.view().unwrap()), all_rows(&*model.view().unwrap()), "seed {seed}");
 }
 
