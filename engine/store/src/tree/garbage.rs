@@ -43,7 +43,10 @@ const CUT_DIVISOR: u64 = 32;
 const FREED_BYTES: [u64; 2] = [256 << 10, 64 << 20];
 /// This many tombstones slow down scans, however little space they would free.
 const TOMBSTONES_MIN: u64 = 100;
-const SAMPLES: u64 = 128;
+/// Bounds on the rows in a sample of the garbage. The upper one has a standard error of about two percentage points, so
+/// a tree whose files are twice as large as its rows is very unlikely to pass as below [`GARBAGE_PERCENT_MAX`].
+const SAMPLED_ROWS: [u64; 2] = [8, 512];
+const SAMPLED_KEYS: u64 = 64;
 const SAMPLE_STRIDE_MIN: u64 = 1 << 10;
 /// The approximate number of blocks in an index partition. Each block may be a single large row.
 const PARTITION_BLOCKS: u64 = 100;
@@ -232,7 +235,7 @@ impl Tables {
 
     /// Draws keys that each stand for an equal share of the tree's bytes. Blocks on disk I/O.
     pub(crate) fn sample_keys(&self) -> Result<Vec<Vec<u8>>, StoreError> {
-        let rows = self.sample_rows(&(Vec::new()..END.to_vec()), SAMPLES / 2)?;
+        let rows = self.sample_rows(&(Vec::new()..END.to_vec()), SAMPLED_KEYS)?;
         Ok(rows.into_iter().map(|row| row.key).collect())
     }
 
@@ -277,7 +280,7 @@ impl Tables {
     /// Measures the garbage, and returns whether there is enough to compact all runs. Blocks on disk I/O.
     pub(super) fn sample_garbage(&self) -> Result<bool, StoreError> {
         // A tree of a few blocks is sampled only because of its tombstones, and a wrong decision costs little.
-        let count = (self.size.bytes / SAMPLE_STRIDE_MIN).clamp(SAMPLES / 16, SAMPLES);
+        let count = (self.size.bytes / SAMPLE_STRIDE_MIN).clamp(SAMPLED_ROWS[0], SAMPLED_ROWS[1]);
         let rows = self.sample_rows(&(Vec::new()..END.to_vec()), count)?;
         let all = rows.len().max(1) as u64;
         let count =
