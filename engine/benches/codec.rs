@@ -49,7 +49,7 @@ fn beat() -> PeerBatch {
         read_round: 0,
         stamp: LeaderStamp { sent_at_ns: 1, echo: 2 },
     };
-    let beat = Beat { boot_epoch: 3, groups: (0..1000).map(row).collect(), quiet: Vec::new() };
+    let beat = Beat { boot_epoch: 3, groups: (0..1000).map(row).collect() };
     PeerBatch { beat: Some(beat), ..PeerBatch::default() }
 }
 
@@ -88,7 +88,7 @@ fn bench(criterion: &mut Criterion) {
                 let frame = encode(black_box(&batch));
                 let head = parse_header(&header).expect("an encoded header is right");
                 check_body(&head, &body).expect("an encoded body is right");
-                (frame.len(), decode(body.clone()).expect("an encoded frame decodes").messages.len())
+                (frame.len(), decode(body.clone()).expect("an encoded frame decodes").replicas.messages.len())
             });
         });
         group.finish();

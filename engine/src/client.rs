@@ -249,7 +249,7 @@ impl Client {
         if is_keys_only {
             query.set_keys_only();
         }
-        Op::Read { shard, range_epoch, query, consistency: self.consistency, is_keys_only }
+        Op::Read { shard, range_epoch, query, consistency: self.consistency }
     }
 
     fn start_read(&self, request: Op, deadline: Nanos) -> Started {

@@ -137,8 +137,8 @@ pub use floe_core::placement::{
 pub use floe_core::protocol::codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 #[doc(hidden)]
 pub use floe_core::protocol::control::node_metrics::{CoreLoad, NodeMetrics};
+pub use floe_core::protocol::control::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
-pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;
 pub use floe_core::transaction::{
     AppendedKey, Conflict, ConflictReason, LimitUsage, Savepoint, TransactionPages, TransactionRows,

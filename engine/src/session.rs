@@ -27,11 +27,11 @@ use crate::session::hits::Hits;
 use crate::session::long_frames::LongFrame;
 use crate::session::memory::{ALLOWANCE_BYTES, ClientMemory, MessageCharge, STALLED_AFTER_NS};
 use crate::tls::Cipher;
+use floe_core::op::Envelope;
 use floe_core::op::{Op, OpClass, Reply};
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::protocol::control::listing::LEADERS_MAX;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
-use floe_core::protocol::ops::Message;
 use floe_os::sys::poll::Interest;
 use floe_os::throttled;
 use floe_os::{clock, sys};
@@ -62,14 +62,8 @@ const INFO_REQUESTS_MAX: usize = 16;
 pub(crate) enum SessionError {
     #[error("a client sent a message that only nodes send")]
     NodeMessage,
-    #[error("a client sent a message of a replica")]
-    ReplicaMessage,
-    #[error("a client sent a heartbeat, as only nodes do")]
-    Heartbeat,
     #[error("a client sent a response")]
     Answer,
-    #[error("a client sent a transaction reply")]
-    TransactionReply,
     #[error("a client sent more than {INFO_REQUESTS_MAX} control requests at once")]
     TooManyInfoRequests,
     #[error("a client asked for more than {LEADERS_MAX} leaders at once")]
@@ -220,7 +214,7 @@ impl State {
             Reply::Value(found) if bytes < COPY_BYTES_MAX => {
                 self.waiting.plain.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
             }
-            answer => self.waiting.push(Message::of_reply(id, class, answer)),
+            reply => self.waiting.push(Envelope::Response { id, class, reply }),
         }
     }
 
@@ -290,7 +284,7 @@ impl Session {
             id,
             bytes: request.size(),
             only_reads: request.is_read() || matches!(request, Op::Leader(..)),
-            is_keys_only: matches!(request, Op::Read { is_keys_only: true, .. }),
+            is_keys_only: request.is_keys_only(),
             parks: request.is_long_poll(),
             class: request.class(),
         })
@@ -405,10 +399,9 @@ impl Session {
 
     /// Rejects an operation that was not admitted. The client poller sends the rejection.
     pub(crate) fn refuse(&self, id: u64, class: OpClass, refusal: Refusal) {
-        match Message::of_reply(id, class, Reply::Refused(refusal)) {
-            Message::Control(message) => self.send_control(&message),
-            message => self.queue(|state| state.waiting.push(message)),
-        }
+        self.queue(|state| {
+            state.waiting.push(Envelope::Response { id, class, reply: Reply::Refused(refusal) })
+        });
     }
 
     /// Runs `add` to queue something, and notifies the client poller.

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use floe::{driver, transport};
+use floe_core::op::{Envelope, OpClass};
 use floe_core::protocol::codec;
 use floe_core::seam;
 use floe_os::clock;
@@ -232,8 +233,8 @@ fn disk_calls_work_on_tmpfs(driver: DriverKind) {
 }
 
 fn frame(id: u64) -> seam::OutFrame {
-    let messages = vec![PeerMessage::Answer { id, answer: floe_shard::Answer::Done }];
-    codec::encode(&PeerBatch { messages, ..PeerBatch::default() })
+    let response = Envelope::Response { id, class: OpClass::Shard, reply: Reply::Done };
+    seam::OutFrame { parts: Envelope::encode(vec![response]) }
 }
 
 /// A script that has work in every turn until it is shut down. Meanwhile it keeps writing to disk, and plays
@@ -270,7 +271,7 @@ impl Script for NeverIdle {
                 }
                 Input::Frame { from, body } => {
                     let batch = codec::decode(body).unwrap();
-                    let PeerMessage::Answer { id, .. } = batch.messages[0] else { panic!("{batch:?}") };
+                    let Envelope::Response { id, .. } = batch.envelopes[0] else { panic!("{batch:?}") };
                     assert!(id > self.received);
                     self.received = id;
                     effects.sends.push((from, frame(id + 1)));
@@ -478,7 +479,9 @@ impl Script for Flood {
                 }
                 Input::Frame { body, .. } => {
                     let batch = codec::decode(body).unwrap();
-                    let PeerMessage::DumpChunk { offset, data, .. } = &batch.messages[0] else { panic!() };
+                    let PeerMessage::DumpChunk { offset, data, .. } = &batch.replicas.messages[0] else {
+                        panic!()
+                    };
                     self.received += 1;
                     assert_eq!(*offset, self.received, "frames of one peer stay in order");
                     assert!(data.iter().all(|byte| *byte == *offset as u8));

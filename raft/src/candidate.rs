@@ -39,7 +39,6 @@ impl Raft {
         self.advance_clock(now);
         self.faults.set(Faults::WEDGED, wedged);
         if wedged && !self.is_only_voter() && !matches!(self.role, Role::Follower(_)) {
-            self.wake(now, now);
             self.become_follower(self.term, None);
         }
     }

@@ -68,7 +68,7 @@ impl Raft {
         force: bool,
         context: &[u8],
     ) -> Result<Mark, Refused> {
-        self.wake(now, now);
+        self.advance_clock(now);
         let known_leader = self.leader();
         let Role::Leader(leader) = &self.role else {
             return Err(Refused::NotLeader { leader: known_leader });
@@ -132,7 +132,7 @@ impl Raft {
             return;
         }
 
-        self.wake(now, now);
+        self.advance_clock(now);
         self.become_follower(term, None);
         if let Some(existing_term) = self.term_at(index) {
             self.truncate_conflict(index, existing_term, term);
@@ -151,7 +151,7 @@ impl Raft {
     /// [`Raft::force_quorum`].
     #[doc(hidden)]
     pub fn assume_committed(&mut self, now: Nanos, index: Index) {
-        self.wake(now, now);
+        self.advance_clock(now);
         self.commit_to(index);
     }
 
@@ -234,7 +234,6 @@ impl Raft {
             .peers
             .iter()
             .any(|progress| progress.id == peer && progress.matched == 0 && progress.echoed_sent_at == 0)
-            || leader.quiet_peers.iter().any(|progress| progress.id == peer && progress.matched == 0)
     }
 
     /// Whether this replica leads, and knows that `peer` is alive and has caught up.
@@ -277,8 +276,8 @@ impl Leader {
     /// Checks that the voters of `next` that are alive and caught up form a quorum in both halves. This replica
     /// counts as one of them if it is a voter.
     ///
-    /// A voter that has not responded since the group woke may have died while the group was quiesced. If the
-    /// quorum depends on such a voter, the result is `VotersUnheard`, and the caller can try again shortly.
+    /// A voter that has not responded to this leader yet may be dead. If the quorum depends on such a voter, the
+    /// result is `VotersUnheard`, and the caller can try again shortly.
     fn check_live_quorum(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Refused> {
         let is_quorum = |is_ready: &dyn Fn(&Progress) -> bool| {
             let vote = |id| match self.peers.iter().find(|peer| peer.id == id) {

@@ -35,7 +35,7 @@ pub enum Refused {
     Change(ChangeError),
     /// Too few voters of the new membership are known to be alive and caught up.
     LosesQuorum,
-    /// Too few voters of the new membership have replied since this leader was elected or woken. Try again in a moment.
+    /// Too few voters of the new membership have replied since this leader was elected. Try again in a moment.
     VotersUnheard,
     /// The change would replace a voter that is alive and caught up with one that isn't.
     PromotesTooEarly,

@@ -35,7 +35,6 @@ impl Raft {
         self.faults.set(Faults::CORRUPT, is_corrupt);
         self.faults.set(Faults::MUST_NOT_LEAD, !may_lead);
         if !may_lead && !matches!(self.role, Role::Follower(_)) {
-            self.wake(now, now);
             self.become_follower(self.term, None);
         }
     }

@@ -27,8 +27,6 @@ pub(crate) struct Follower {
     acked: Index,
     /// An acknowledgement is due with the next `ready`.
     pub(crate) ack_owed: bool,
-    /// The follower has woken its quiesced leader, and is waiting for a reply.
-    pub(crate) has_called: bool,
     /// The send time of the leader's newest message, which the next acknowledgement echoes.
     leader_sent_at_ns: Nanos,
     /// Reads that are waiting for the leader's response, oldest first.
@@ -60,7 +58,6 @@ impl Follower {
             known_match: 0,
             acked: 0,
             ack_owed: false,
-            has_called: false,
             leader_sent_at_ns: 0,
             forwarded: Lazy::default(),
         }
@@ -176,7 +173,6 @@ impl Raft {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("{}: must be a follower of {from} in term {}", self.id, self.term)
         };
-        follower.has_called = false;
         follower.leader_sent_at_ns = follower.leader_sent_at_ns.max(stamp.sent_at_ns);
         Some(follower)
     }

@@ -13,7 +13,6 @@ use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp};
 use crate::output::RaftOutbox;
 use crate::progress::{FeedState, Progress, ProgressState};
-use crate::quiescence::QuietPeer;
 use crate::raft::{Raft, Role, view_of};
 use crate::read_index::{PendingReads, ReadRequest};
 use crate::ready::ReadState;
@@ -62,12 +61,8 @@ enum TickAction {
 /// The state that only a leader has.
 #[derive(Debug)]
 pub(crate) struct Leader {
-    /// The progress of all other members, sorted by id. Empty while the group is quiesced.
+    /// The progress of all other members, sorted by id.
     pub(crate) peers: Vec<Progress>,
-    /// All other members while the group is quiesced, sorted by id.
-    pub(crate) quiet_peers: Box<[QuietPeer]>,
-    /// When the group last left quiescence; 0 = never.
-    pub(crate) woken_at: Nanos,
     pub(crate) reads: PendingReads,
     /// The index of this term's first entry. Once it is committed, the leader's commit index is up to date.
     pub(crate) term_start: Index,
@@ -94,8 +89,6 @@ impl Leader {
         let inherited = view.log.slice(view.commit + 1, next, usize::MAX);
         Self {
             peers: others.map(|id| Progress::new(id, next, view.now)).collect(),
-            quiet_peers: Box::default(),
-            woken_at: 0,
             reads: PendingReads::default(),
             term_start: next,
             commit_announced: 0,
@@ -190,9 +183,8 @@ impl Leader {
     /// are none.
     #[inline]
     pub(crate) fn held_by_all(&self) -> Option<Index> {
-        let active = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
-        let quiet = self.quiet_peers.iter().map(|peer| peer.matched);
-        active.map(|peer| peer.matched).chain(quiet).min()
+        let fed_from_log = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
+        fed_from_log.map(|peer| peer.matched).min()
     }
 
     /// Returns the highest value that a quorum has reached. `value_of` gives each follower's value, and `own` is the
@@ -392,9 +384,6 @@ impl Raft {
     /// read round. Call it once per interval. Does nothing unless this replica leads.
     pub fn beat(&mut self, now: Nanos) {
         self.advance_clock(now);
-        if self.quiet {
-            return;
-        }
         self.with_leader(|leader, view, outbox| {
             let round = leader.reads.pending_round();
             leader.confirm_stamps(view);
@@ -417,7 +406,7 @@ impl Raft {
     /// Fails without any effect if this replica is not the leader, a transfer to another replica is in progress, or
     /// `to` is not another voter.
     pub fn transfer_leadership(&mut self, now: Nanos, to: ReplicaId) -> Result<(), Refused> {
-        self.wake(now, now);
+        self.advance_clock(now);
         let known_leader = self.leader();
         let is_other_voter = to != self.id && self.members.current.is_voter(to);
         let Role::Leader(leader) = &mut self.role else {
@@ -480,8 +469,8 @@ impl Raft {
     /// durable index. O(members).
     ///
     /// A follower returns the value from the last append, or from when it last led; 0 if it has none. So followers keep
-    /// the entries that lagging replicas need, and a new leader can send them. A quiet follower keeps nothing for
-    /// others. The value may come from a faulty peer: use it only to decide how much log to keep.
+    /// the entries that lagging replicas need, and a new leader can send them. The value may come from a faulty
+    /// peer: use it only to decide how much log to keep.
     #[inline]
     pub fn held_by_all(&self) -> Index {
         match &self.role {
@@ -494,9 +483,7 @@ impl Raft {
     /// the leader. O(members).
     pub fn matched(&self, id: ReplicaId) -> Index {
         let Role::Leader(leader) = &self.role else { return 0 };
-        let active = leader.peers.iter().map(|peer| (peer.id, peer.matched));
-        let quiet = leader.quiet_peers.iter().map(|peer| (peer.id, peer.matched));
-        active.chain(quiet).find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| matched)
+        leader.peers.iter().find(|peer| peer.id == id).map_or(0, |peer| peer.matched)
     }
 
     /// Returns the target of the leadership transfer in progress, if any.
@@ -587,11 +574,7 @@ impl Raft {
 
         // This must come before `record_response`, which overwrites the `echoed_sent_at` that it compares with.
         self.with_leader(|leader, _, _| {
-            // A quiet leader forgets which appends were answered, so one from before it woke up may well be older
-            // than the follower's acknowledgement.
-            if stamp.echo_ns >= leader.woken_at
-                && let Some(peer) = leader.peer(from)
-            {
+            if let Some(peer) = leader.peer(from) {
                 peer.reset_if_log_lost(prev.index, stamp.echo_ns);
             }
         });

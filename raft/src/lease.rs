@@ -105,9 +105,8 @@ impl Raft {
         ClockMargins { drift_ppm: self.config.lease_drift_ppm, slack_ns }
     }
 
-    /// Returns the current lease, or `None` unless this replica leads and may serve reads from its applied state. A
-    /// quiesced leader has no lease, unless it is the only voter. Any input may end the lease early, so call this
-    /// again after each one.
+    /// Returns the current lease, or `None` unless this replica leads and may serve reads from its applied state.
+    /// Any input may end the lease early, so call this again after each one.
     pub fn lease(&self) -> Option<Lease> {
         let until = self.leased_leader()?.lease_end(&self.view());
         (until > self.now).then_some(Lease { term: self.term, until })

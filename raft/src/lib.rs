@@ -89,8 +89,7 @@
 //!
 //! An idle group needs no messages. Normally the cores of its replicas exchange heartbeats on behalf of all their
 //! groups, so the group has neither heartbeats nor timers. This is known elsewhere as store liveness, and here as
-//! *support* (`support.rs`). Without support, an idle group quiesces, and has no lease until it wakes
-//! (`quiescence.rs`).
+//! *support* (`support.rs`).
 //!
 //! # Reads
 //!
@@ -163,7 +162,6 @@ mod output;
 mod planted;
 mod prefetch;
 mod progress;
-mod quiescence;
 pub mod quorum;
 mod raft;
 mod read_index;
@@ -179,6 +177,7 @@ mod timer;
 mod tuning;
 mod types;
 mod validation;
+mod vouch;
 mod writes;
 
 pub use change::MembershipChange;
@@ -199,7 +198,6 @@ pub use planted::{Bug, Planted, is as is_planted};
 #[doc(hidden)]
 pub use prefetch::{prefetch, prefetch_front};
 pub use progress::FeedState;
-pub use quiescence::LATE_MAX;
 pub use quorum::VoteResult;
 pub use raft::Raft;
 pub use ready::{Leadership, ReadState, Ready, SnapshotInstall};
@@ -213,3 +211,4 @@ pub use steady::{Ack, SteadyReady};
 pub use support::{GrantedSupport, Support};
 pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId, mix};
 pub use validation::{ENTRY_BYTES_MAX, Nonsense};
+pub use vouch::LATE_MAX;

@@ -122,12 +122,6 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,
     },
-    /// The group is idle: the leader's log ends at `last`, and all of it is committed. A follower that holds it stops
-    /// its timer until it is woken ([`crate::Raft::wake`]).
-    Quiesce {
-        /// The leader's last mark.
-        last: Mark,
-    },
     /// Answer to `Heartbeat`.
     HeartbeatReply {
         /// `read_round` of the heartbeat.

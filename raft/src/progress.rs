@@ -31,7 +31,7 @@ pub(crate) struct Progress {
     pub(crate) state: ProgressState,
     /// When the follower was last heard in this term. Initially, when the leader began to track it.
     pub(crate) heard_at: Nanos,
-    /// Whether it has responded since this leader was elected or woken.
+    /// Whether it has responded since this leader was elected.
     pub(crate) has_responded: bool,
     /// When it was last sent an append or a heartbeat.
     pub(crate) sent_at: Nanos,
@@ -280,12 +280,6 @@ impl Progress {
             }
             _ => false,
         }
-    }
-
-    /// Whether the follower has the log up to `last`, and was told that all of it is committed.
-    pub(crate) fn is_fully_caught_up(&self, last: Index) -> bool {
-        let is_replicated = matches!(self.state, ProgressState::Replicate { .. });
-        is_replicated && self.matched == last && self.sent_commit == last
     }
 
     /// Records that a message is being sent. It lets the follower commit up to `commit_sent`, while the leader's full

@@ -88,8 +88,6 @@ pub struct Raft {
     /// would make every replica 8 bytes larger.
     pub(crate) leader_heard_at: Nanos,
     pub(crate) faults: Faults,
-    /// Whether the replica is quiesced, with no timers and no messages to send: see `quiescence.rs`.
-    pub(crate) quiet: bool,
     /// What this replica has promised to leaders.
     pub(crate) promise: Promise,
     /// The link to the support for its leader's core: see `support.rs`.
@@ -184,7 +182,6 @@ impl Raft {
             timer: ElectionTimer::new(now, seed, &config),
             leader_heard_at: Nanos::MAX,
             faults: Faults::default(),
-            quiet: false,
             promise: Promise::default(),
             tie: None,
             released: None,
@@ -211,9 +208,6 @@ impl Raft {
     /// leadership transfer and of forwarded reads.
     pub fn tick(&mut self, now: Nanos) {
         self.advance_clock(now);
-        if self.quiet {
-            return;
-        }
         match &mut self.role {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower(follower) => {
@@ -238,9 +232,6 @@ impl Raft {
     /// Returns the earliest time at which [`Raft::tick`] would do something, or [`Nanos::MAX`] if there is none.
     /// The deadline can move later at any time, but it moves earlier only in a call that takes `now`.
     pub fn deadline(&self) -> Nanos {
-        if self.quiet {
-            return Nanos::MAX;
-        }
         let is_election_possible = self.bound_until() < Nanos::MAX && self.may_campaign();
         let election = if is_election_possible { self.campaign_due_at() } else { Nanos::MAX };
         match &self.role {
@@ -269,7 +260,7 @@ impl Raft {
         data: Bytes,
     ) -> Result<Mark, Refused> {
         assert!(kind != EntryKind::Membership, "{}: use propose_membership for membership entries", self.id);
-        self.wake(now, now);
+        self.advance_clock(now);
         let known_leader = self.leader();
         let Role::Leader(leader) = &mut self.role else {
             return Err(Refused::NotLeader { leader: known_leader });
@@ -291,7 +282,7 @@ impl Raft {
     /// # Errors
     /// Fails without any effect if no leader is known, or too many reads are already waiting for it.
     pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Refused> {
-        self.wake(now, now);
+        self.advance_clock(now);
         match &mut self.role {
             Role::Leader(_) => self.handle_read(ReadRequest { context, from: None }),
             Role::Follower(Follower { leader: Some(leader), forwarded, .. }) => {
@@ -311,7 +302,7 @@ impl Raft {
     /// votes. Does nothing on a leader or a learner, while a snapshot is being installed, or while a lease promise is
     /// in force ([`Raft::is_bound`]).
     pub fn campaign(&mut self, now: Nanos) {
-        self.wake(now, now);
+        self.advance_clock(now);
         if self.may_campaign() && !self.is_leader() && !self.is_bound() {
             self.become_pre_candidate();
         }
@@ -525,7 +516,6 @@ impl Raft {
 
     /// Ends the current role, and reports its pending reads as dropped.
     fn leave_role(&mut self) {
-        assert!(!self.quiet, "{}: role change in term {} while quiescent", self.id, self.term);
         let role = std::mem::replace(&mut self.role, Role::Follower(Follower::new(None)));
         match role {
             Role::Leader(leader) => {

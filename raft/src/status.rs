@@ -47,8 +47,7 @@ pub struct Status {
     pub membership_index: Index,
     /// The target of the leadership transfer that is in progress, if any.
     pub transfer_to: Option<ReplicaId>,
-    /// A leader's view of the other replicas, in order of id; empty in other roles. A quiet leader shows the progress
-    /// with which it would wake.
+    /// A leader's view of the other replicas, in order of id; empty in other roles.
     pub peers: Vec<PeerStatus>,
 }
 
@@ -73,16 +72,7 @@ impl Raft {
     /// A copy of the replica's state. Allocates; not for the hot path.
     pub fn status(&self) -> Status {
         let peers = match &self.role {
-            Role::Leader(leader) => {
-                let quiet_peers =
-                    leader.quiet_peers.iter().map(|peer| peer.to_progress(self.log.last_index(), self.now));
-                leader
-                    .peers
-                    .iter()
-                    .map(PeerStatus::of)
-                    .chain(quiet_peers.map(|peer| PeerStatus::of(&peer)))
-                    .collect()
-            }
+            Role::Leader(leader) => leader.peers.iter().map(PeerStatus::of).collect(),
             _ => Vec::new(),
         };
         Status {

@@ -68,7 +68,6 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         is_role_steady
-            && !self.quiet
             && !self.outbox.has_content()
             && self.log.has_only_commands_after(self.applied)
             && self.installing.is_none()

@@ -32,8 +32,6 @@ impl Raft {
             return Err(nonsense);
         }
 
-        self.wake_on_message(from);
-
         // A tied replica rejects the pre-vote and calls its leader (rule 7 of `support.rs`). That leader's core is
         // alive, but the leader itself may be gone or may have lost its quorum.
         if matches!(message.body, Body::PreVote { .. }) && self.is_supporting() {
@@ -71,7 +69,6 @@ impl Raft {
             Body::InstallSnapshot { mark, ref membership, stamp } => {
                 self.on_install_snapshot(from, mark, membership.clone(), stamp);
             }
-            Body::Quiesce { last } => self.on_quiesce(from, last),
         }
         Ok(())
     }
@@ -109,10 +106,7 @@ impl Raft {
             }
             // These carry the term of a possible campaign, which nobody has entered yet.
             Body::PreVote { .. } | Body::PreVoteReply { granted: true } => true,
-            Body::Append { .. }
-            | Body::Heartbeat { .. }
-            | Body::Quiesce { .. }
-            | Body::InstallSnapshot { .. } => {
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::InstallSnapshot { .. } => {
                 self.become_follower(message.term, Some(message.from));
                 true
             }
@@ -136,10 +130,7 @@ impl Raft {
         match message.body {
             Body::PreVote { .. } => self.send(message.from, Body::PreVoteReply { granted: false }),
             Body::Vote { .. } => self.send(message.from, Body::VoteReply { granted: false }),
-            Body::Append { .. }
-            | Body::Heartbeat { .. }
-            | Body::Quiesce { .. }
-            | Body::InstallSnapshot { .. } => {
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::InstallSnapshot { .. } => {
                 // The stale leader must not get a lease promise, so the stamp is empty.
                 let stamp = FollowerStamp::default();
                 self.send(message.from, Body::HeartbeatReply { read_round: 0, stamp });
@@ -149,10 +140,9 @@ impl Raft {
     }
 
     /// Leader stickiness (thesis §4.2.3): whether this replica has reason to believe in a live leader. It does if
-    /// it leads, is quiesced, is bound by a promise, or has heard from a leader within the minimum election
-    /// timeout.
+    /// it leads, is bound by a promise, or has heard from a leader within the minimum election timeout.
     fn believes_leader_is_alive(&self) -> bool {
         let recently = |at: Nanos| self.now < at.saturating_add(self.config.election_timeout_min_ns);
-        self.is_leader() || self.quiet || self.is_bound() || self.leader_heard_at().is_some_and(recently)
+        self.is_leader() || self.is_bound() || self.leader_heard_at().is_some_and(recently)
     }
 }

@@ -191,8 +191,7 @@ impl Raft {
         support: Option<&Arc<Support>>,
     ) -> Result<bool, Nonsense> {
         let Message { from, to, term, .. } = *message;
-        let is_from_leader =
-            matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. });
+        let is_from_leader = matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. });
         let echo_ns = echo_of(&message.body);
 
         self.step_in_place(now, message)?;
@@ -220,10 +219,6 @@ impl Raft {
             return;
         }
         if_planted!(Bug::LearnerUntied if !self.members.current.is_voter(self.id) => return);
-
-        // A leader quiesces all its followers if one of them is on a node without support. A tied follower has no
-        // timer anyway, so it stays awake.
-        self.quiet = false;
 
         match &mut self.tie {
             Some(tie) if tie.term == term && Arc::ptr_eq(&tie.granted, granted) => {

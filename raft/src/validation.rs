@@ -83,7 +83,6 @@ impl Raft {
                 check_entries(*prev, entries, term).or_else(|| self.find_committed_conflict(*prev, entries))
             }
             Body::InstallSnapshot { mark, membership, .. } => self.check_snapshot(*mark, membership, term),
-            Body::Quiesce { last } => self.check_quiesce(*last, term),
             Body::AppendAccepted { matched: index, .. } | Body::AppendRefused { matched: index, .. } => {
                 self.check_response_index(term, *index)
             }
@@ -126,14 +125,6 @@ impl Raft {
         contradicts.then_some(Nonsense::ContradictsCommitted(mark))
     }
 
-    fn check_quiesce(&self, last: Mark, term: Term) -> Option<Nonsense> {
-        if last.term > term {
-            return Some(Nonsense::EntriesOutOfOrder);
-        }
-        let contradicts = last.index <= self.commit && self.contradicts(last);
-        contradicts.then_some(Nonsense::ContradictsCommitted(last))
-    }
-
     /// Checks that a response refers to an index in this leader's log. A follower responds only about entries that
     /// it was sent in this term.
     fn check_response_index(&self, term: Term, index: Index) -> Option<Nonsense> {
@@ -153,7 +144,7 @@ impl Raft {
 fn largest_number(body: &Body) -> u64 {
     let larger_field = |mark: &Mark| mark.term.max(mark.index);
     match body {
-        Body::PreVote { last } | Body::Vote { last, .. } | Body::Quiesce { last } => larger_field(last),
+        Body::PreVote { last } | Body::Vote { last, .. } => larger_field(last),
         Body::Append { prev, commit, held_by_all, .. } => larger_field(prev).max(*commit).max(*held_by_all),
         Body::AppendAccepted { matched, .. } | Body::AppendRefused { matched, .. } => *matched,
         Body::AppendRejected { prev, hint, .. } => larger_field(prev).max(larger_field(hint)),

@@ -38,11 +38,8 @@ pub struct ShardConfig {
     /// The number of snapshots that are saved concurrently. A machine with files may save one more for followers.
     /// The durable store's flushes of less than 1 MiB do not count. The default is 2.
     pub dumps_in_flight: usize,
-    /// A group becomes quiescent after this long without reads or writes, or never if it is `Nanos::MAX`. The
-    /// default is 1 s.
-    ///
-    /// Between cores that support each other, it is instead the time within which idle groups finish their
-    /// remaining work, and is capped at 1 s.
+    /// The time within which the followers of an idle group learn its last commit. It is capped at 1 s, which is also
+    /// the default.
     pub quiet_after_ns: Nanos,
     /// The bytes of proposals that one replica may add in one turn. The first proposal is always admitted. The
     /// default is 1 MiB.

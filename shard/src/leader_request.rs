@@ -27,7 +27,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A request to a shard's leader. `reader` is a random number that identifies a transaction.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LeaderRequest {
-    /// The form of `ReadMany` in release 0.3. `lock` is the optimistic lock that the reader already holds.
+    /// `ReadMany` for one span, which a node of the previous release sends while its registry is stale. `lock` is the
+    /// optimistic lock that the reader already holds.
     Read { reader: u128, lock: Option<Token>, span: Span, limit: u32, reverse: bool },
     /// Checks that nothing that was read under this optimistic lock has changed.
     Validate { reader: u128, lock: Token },
@@ -125,8 +126,7 @@ pub enum LeaderReply {
     /// The request succeeded, or the answer is yes.
     Done,
     /// The optimistic lock or the pause no longer exists, or a transaction's reads are out of date. For a commit,
-    /// `read` is the position of such a read among its conditions. Release 0.4 has zeroed padding in place of this
-    /// field, which reads as `None`.
+    /// `read` is the position of such a read among its conditions.
     Broken { read: Option<u32> },
     /// The response to `Read`.
     Page(Page),
@@ -142,11 +142,11 @@ pub enum LeaderReply {
     Resend,
     /// The response to `Changes`.
     Changes(Box<ChangesReply>),
-    /// A step that needs cluster version 0.5 was applied with this version, which an append's key contains.
+    /// The wire form of [`Answer::Written`](crate::Answer::Written) in a control frame. Only the codec uses it.
     Written(u64),
 }
 
-// Release 0.3 reads both types as parts of larger archives, so their sizes must not change.
+// Both types are parts of larger archives on the wire, so their sizes must not change.
 const _: () = assert!(size_of::<ArchivedLeaderRequest>() == 96 && size_of::<ArchivedLeaderReply>() == 56);
 
 impl LeaderReply {

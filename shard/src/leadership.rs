@@ -14,10 +14,8 @@
 //! | `heartbeat` | The core's periodic work, and the heartbeats of individual groups. |
 //! | `pauses` | Warns peers before the core applies a large entry. |
 //! | `transfers` | Transfers leaderships away from a core that is stopping or unhealthy, or when the placement driver asks. |
-//! | `local_balancer` | Balances leaders where no placement driver does. |
 //! | `stall` | Gives up leadership when the WAL's disk stalls, provided that other nodes can still commit. |
 //! | `apply_stall` | Keeps a replica that cannot apply committed entries from leading. |
-//! | `older` | Groups with a member on a node that does not take part in support. |
 //!
 //! `crate::peer_cores` records which cores are reachable, when each was last heard, and how healthy it is.
 //!
@@ -30,8 +28,6 @@ mod apply_stall;
 mod elections;
 mod heartbeat;
 mod lists;
-mod local_balancer;
-mod older;
 mod passes;
 mod pauses;
 mod planted;
@@ -49,10 +45,8 @@ use crate::peer_cores::{CoreHealth, HealthSampler, Peers};
 use crate::table::ReplicaTable;
 use apply_stall::ApplyStalls;
 use elections::{Elections, may_use_head_start};
-use floe_raft::{Entries, Nanos, ReplicaId};
+use floe_raft::{Entries, Nanos};
 use lists::LeaderLists;
-use local_balancer::LocalLeaderBalancer;
-use older::OlderNodes;
 use pauses::Pauses;
 use stall::WalStall;
 use support::{Boot, Supports};
@@ -93,9 +87,7 @@ pub(crate) struct Leadership {
     pauses: Pauses,
     health_sampler: HealthSampler,
     pub(crate) transfers: LeaderTransfers,
-    pub(crate) local_balancer: LocalLeaderBalancer,
     pub(crate) apply_stalls: ApplyStalls,
-    pub(crate) older: OlderNodes,
     /// Present while the WAL's disk is not responding.
     stall: Option<WalStall>,
     /// Whether the core has given up leading because of a disk stall.
@@ -116,9 +108,7 @@ impl Leadership {
             pauses: Pauses::default(),
             health_sampler: HealthSampler::default(),
             transfers: LeaderTransfers::default(),
-            local_balancer: LocalLeaderBalancer::default(),
             apply_stalls: ApplyStalls::default(),
-            older: OlderNodes::default(),
             stall: None,
             is_wedged: false,
         }
@@ -151,25 +141,18 @@ impl Leadership {
         }
     }
 
-    /// Whether the core's next turn has heartbeats to send or leadership transfers to start.
+    /// Whether the core's next turn has leadership transfers to start.
     pub(crate) fn has_work(&self) -> bool {
-        self.older.is_heartbeat_due() || self.transfers.may_start_next()
+        self.transfers.may_start_next()
     }
 
     // --- peers
 
-    /// Handles a new connection to a node. The node is assumed not to take part in support, unless
-    /// [`Leadership::on_supporting_peer_up`] is called next.
-    pub(crate) fn on_peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
-        self.peers.up(node, cores);
-        self.older.add(node);
-        self.is_pass_due = true;
-        self.local_balancer.on_peer_changed(now);
-    }
-
-    pub(crate) fn on_supporting_peer_up(&mut self, now: Nanos, peer: CoreAddr) {
-        self.older.forget(peer.node);
+    /// Handles a new connection to one core of a node with `cores` cores.
+    pub(crate) fn on_peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
+        self.peers.up(peer.node, cores);
         self.supports.connect(peer, now);
+        self.is_pass_due = true;
     }
 
     pub(crate) fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
@@ -198,27 +181,6 @@ impl Leadership {
         if may_use_head_start(&table[slot]) {
             self.elections.on_due(slot);
         }
-    }
-
-    /// Wakes a quiesced replica before it handles a read or a message from `from`.
-    pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut ReplicaTable) {
-        self.older.wake_by(slot, from, &self.peers, table);
-    }
-
-    /// Handles a peer's request to quiesce the replica, which came in a heartbeat with `boot_epoch`.
-    pub(crate) fn on_quiesce(
-        &mut self,
-        slot: usize,
-        peer: CoreAddr,
-        boot_epoch: u64,
-        table: &mut ReplicaTable,
-    ) {
-        self.older.depend_on(slot, (peer, boot_epoch), &self.peers, table);
-    }
-
-    /// Records a read or a write on a leader, which may keep its group from quiescing.
-    pub(crate) fn record_use(&mut self, slot: usize, is_write: bool, table: &ReplicaTable) {
-        self.older.record_use(slot, table.now(), is_write, table.config().quiet_after_ns);
     }
 
     /// Handles entries that were appended to the replica's log, and announces a pause if one of them is large.

@@ -82,8 +82,8 @@
 //! passed in since the last turn. To get larger batches under load, the engine holds new writes back for a bounded
 //! time before it submits them (`engine/src/mailbox/admission.rs`).
 //!
-//! Floe's own worker calls hidden variants of these methods: `submit_write` and its siblings, `receive_in_place`,
-//! and `collect_into`, which lends the entries to an encoder instead of cloning them. The public methods are thin
+//! Floe's own worker calls hidden variants of these methods: `submit_write` and its siblings, `receive`,
+//! and `collect`, which lends the entries to an encoder instead of cloning them. The public methods are thin
 //! wrappers around those.
 //!
 //! # The write path
@@ -124,7 +124,6 @@ pub mod archive;
 pub mod changes;
 mod check;
 pub mod command;
-mod compat;
 mod config;
 mod cursor;
 pub mod descriptor;
@@ -149,6 +148,7 @@ mod peer_cores;
 mod pending_read;
 mod placement;
 mod query;
+mod record;
 mod recorders;
 mod repair;
 mod replica;
@@ -163,10 +163,12 @@ mod snapshot_file;
 mod snapshot_state;
 mod split;
 mod split_entry;
+mod split_event;
 mod split_state;
 mod status;
 mod system_state;
 mod table;
+pub mod testing;
 #[doc(hidden)]
 pub mod transaction;
 
@@ -184,8 +186,6 @@ pub use command::{
     VALUE_BYTES_MAX, WriteBatch, check_limits, encode, encode_delete, encode_put, split_head, with_batch,
     with_command,
 };
-#[doc(hidden)]
-pub use compat::NODE_STOPPED;
 #[doc(hidden)]
 pub use config::MemoryLimits;
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
@@ -209,20 +209,17 @@ pub use machine::{Compacting, Estimate, Export, FilePosition, RowMemory, StoreIn
 pub use multi_raft::MultiRaft;
 #[doc(hidden)]
 pub use multi_raft::RaftMessages;
-#[doc(hidden)]
-pub use outbox::Event;
-pub use output::{
-    DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,
-};
-pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+pub use output::{DumpRead, DumpRemove, DumpSave, Event, Fault, Output, PersistToken, RefusedMessage};
+pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 #[doc(hidden)]
 pub use peer_cores::CoreHealth;
+pub use record::{Record, ShardState};
 #[doc(hidden)]
 pub use repair::{RepairEvent, RepairMessage};
 pub use replica::FOUNDED_AT;
 pub use request::{
-    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
-    Rest, Row, Seat, UnknownReason, Versioned, ViewId,
+    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, RequestId, Rest, Row,
+    Seat, UnknownReason, Versioned, ViewId,
 };
 pub use session_table::Expiry;
 pub use shard_move::Move;
@@ -231,8 +228,9 @@ pub use sink::Sink;
 pub use snapshot_file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 #[doc(hidden)]
 pub use split::IN_MEMORY_SPLIT_DIVISOR;
-pub use split::{Half, SplitEvent, SplitLimits};
+pub use split::SplitLimits;
 pub use split_entry::Split;
+pub use split_event::{Half, SplitEvent};
 #[doc(hidden)]
 pub use status::LeaseSupports;
 pub use status::{Glance, Readable, ShardStatus, Stats};

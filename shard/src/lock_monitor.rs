@@ -11,7 +11,8 @@
 use crate::command::transaction::{SmallBytes, Span, TransactionId};
 use crate::config::MemoryLimits;
 use crate::leader_request::{RecoveryKind, TransactionRecovery};
-use crate::outbox::{Event, TurnOutbox};
+use crate::outbox::TurnOutbox;
+use crate::output::Event;
 use crate::replica_context::ReplicaContext;
 use crate::request::{Refusal, RequestId};
 use crate::table::ReplicaTable;

@@ -31,7 +31,7 @@ mod wal_snapshots;
 pub use steady::RaftMessages;
 
 use crate::config::{BatchLimits, ShardConfig};
-use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::ids::{CoreAddr, ShardId};
 use crate::leader_request::ChangesFound;
 use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
@@ -104,7 +104,7 @@ impl MultiRaft {
     /// Replaces the settings at runtime. It takes O(shards of this core).
     ///
     /// Lease promises that were already given remain binding. Longer promises also need a call to
-    /// [`MultiRaft::allow_promises`]. Quiescent groups stay quiescent.
+    /// [`MultiRaft::allow_promises`].
     ///
     /// # Panics
     /// If the settings are not valid, or if they change `cores` or `dump_chunk_bytes`.
@@ -124,12 +124,13 @@ impl MultiRaft {
 
     // --- peers
 
-    /// Reports that a node is connected. Its number of cores determines which core hosts each of its replicas.
-    pub fn peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
+    /// Reports that one core of a node is connected. The node's number of cores determines which core hosts each of
+    /// its replicas.
+    pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
         let now = self.advance_clock(now);
-        self.leadership.on_peer_up(now, node, cores);
+        self.leadership.on_peer_up(now, peer, cores);
         for slot in 0..self.table.slot_count() {
-            if self.table[slot].has_member_on(node) {
+            if self.table[slot].has_member_on(peer.node) {
                 self.table.refresh_routes(slot, &self.leadership.peers);
             }
         }
@@ -141,8 +142,8 @@ impl MultiRaft {
         for slot in 0..self.table.slot_count() {
             let replica = &self.table[slot];
             let raft = &self.table[slot].raft;
-            let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
-            // Only messages in flight can have been lost, so idle groups do not need to be woken.
+            let lags = |id| raft.is_leader() && raft.matched(id) < raft.last_mark().index;
+            // Only messages in flight can have been lost, so idle groups need no turn.
             if let Some(id) = replica.routes.member_at(peer)
                 && (lags(id) || replica.has_work_in_progress())
             {
@@ -343,7 +344,7 @@ impl MultiRaft {
         table.touch(slot);
     }
 
-    /// Reports the result of a job from [`crate::Output::jobs`] or [`crate::Output::stagings`].
+    /// Reports the result of an [`Event::Job`](crate::Event::Job).
     ///
     /// If the job failed, a read is rejected, a snapshot transfer is aborted, and a fetch for a committed command
     /// is retried one second later.
@@ -401,7 +402,8 @@ impl MultiRaft {
                 with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.on_file_read(token, leader));
             }
             Waiter::SplitKey(shard, key) => {
-                self.splits.finder.on_job(shard, token, done.map(|_| key.get()?.clone()), table)
+                let key = done.map(|_| key.get()?.clone());
+                self.splits.finder.on_job(shard, token, key, table, outbox)
             }
             Waiter::Merge(shard, snapshot) => {
                 // If the job hit a bad file, this replica is already transferring its leadership, and the next

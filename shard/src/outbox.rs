@@ -16,14 +16,13 @@ pub(crate) use page_in_flight::{PageInFlight, Requester};
 pub(crate) use read_budget::DeferredRead;
 
 use crate::activity::{Activity, ActivityKind};
-use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
 use crate::job::JobResult;
-use crate::leader_request::{ChangesFound, ChangesReply, LeaderReply, Page, PauseView, TransactionRecovery};
+use crate::leader_request::{ChangesFound, ChangesReply, LeaderReply, Page};
 use crate::machine::{Job, JobDone, QueryResult, StateView};
-use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
-use crate::ownership::{Frozen, SerializedState};
+use crate::output::{DumpRead, DumpRemove, DumpSave, Event, Output, RefusedMessage};
+use crate::ownership::SerializedState;
 use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
@@ -38,24 +37,6 @@ use std::collections::BTreeMap;
 
 /// The most invalid messages that one turn reports individually.
 const REFUSED_REPORTED_MAX: usize = 4;
-
-/// Output of a turn in addition to [`Output`]. That struct is part of the released API and cannot get new fields.
-pub enum Event {
-    /// The reply to a `LeaderRequest`. Refusals and the results of cleanups are delivered as answers instead.
-    Reply(RequestId, LeaderReply),
-    /// The worker must retain this view, and identify it in the reply to the `Resume` request.
-    Resumed(RequestId, Box<PauseView>),
-    /// An unfinished transaction that the node's coordinator has to recover.
-    Recover(TransactionRecovery),
-    /// A frozen shard whose state must be sent to its left neighbour.
-    Frozen(Box<Frozen>),
-    /// A replica has applied the entry of a consistency check.
-    Checked(Box<CheckedState>),
-    /// This shard's follower on that core has lost entries that it had acknowledged.
-    EntriesLost(ShardId, CoreAddr),
-    /// Something to write to the log output.
-    Activity(Box<Activity>),
-}
 
 /// What is waiting for a job's result.
 pub(crate) enum Waiter {
@@ -96,14 +77,15 @@ impl Waiter {
 #[derive(Default)]
 pub(crate) struct TurnOutbox {
     sends: Vec<(CoreAddr, PeerMessage)>,
-    next: Output,
+    answers: Vec<(RequestId, Answer)>,
     jobs: BTreeMap<u64, Waiter>,
     last_job: u64,
     last_number: u64,
-    /// A request whose reply is in here stays open until the worker takes the event.
+    refused_in_turn: usize,
+    /// A request whose reply is in here stays open until the end of the turn.
     pub(crate) events: Vec<Event>,
-    /// These are kept apart from `events`, because they must not cause a turn.
-    pub(crate) activities: Vec<Activity>,
+    /// Events for the log output. They are kept apart because they must not cause a turn.
+    pub(crate) notices: Vec<Event>,
     /// The number of transaction requests that found an earlier read invalidated.
     pub(crate) conflicts: u64,
     pub(crate) contention: Contention,
@@ -116,8 +98,6 @@ pub(crate) struct TurnOutbox {
     pub(crate) gaps: u64,
     /// The disk space available for snapshots to or from other nodes. `None` means unlimited.
     pub(crate) disk_room: Option<u64>,
-    /// The last shard whose snapshot exceeded `disk_room`, and the snapshot's size.
-    pub(crate) out_of_room: Option<(ShardId, u64)>,
     /// The size of the values that the entry being applied has produced beyond its own bytes.
     pub(crate) computed_bytes: usize,
     pub(crate) callers: Callers,
@@ -134,7 +114,7 @@ impl TurnOutbox {
     }
 
     pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
-        self.callers.answer(id, answer, &mut self.next);
+        self.callers.answer(id, answer, &mut self.answers);
     }
 
     /// Answers a read whose job is done.
@@ -169,7 +149,7 @@ impl TurnOutbox {
 
     /// Reports something for the log output.
     pub(crate) fn report(&mut self, shard: ShardId, term: Term, kind: ActivityKind) {
-        self.activities.push(Activity { shard, term, kind });
+        self.notices.push(Event::Activity(Box::new(Activity { shard, term, kind })));
     }
 
     /// Returns a number that is unique on this core.
@@ -182,32 +162,33 @@ impl TurnOutbox {
     pub(crate) fn has_room_for(&mut self, shard: ShardId, bytes: u64) -> bool {
         let has_room = self.disk_room.is_none_or(|room| bytes <= room);
         if !has_room {
-            self.out_of_room = Some((shard, bytes));
+            self.notices.push(Event::OutOfRoom(shard, bytes));
         }
         has_room
     }
 
     pub(crate) fn save_snapshot(&mut self, save: DumpSave) {
-        self.next.dump_saves.push(save);
+        self.events.push(Event::SaveSnapshot(save));
     }
 
     pub(crate) fn read_snapshot(&mut self, read: DumpRead) {
-        self.next.dump_reads.push(read);
+        self.events.push(Event::ReadSnapshot(read));
     }
 
     pub(crate) fn remove_snapshot(&mut self, shard: ShardId, replica: ReplicaId, generation: u64) {
-        self.next.dump_removes.push(DumpRemove { shard, replica, generation });
+        self.events.push(Event::RemoveSnapshot(DumpRemove { shard, replica, generation }));
     }
 
     pub(crate) fn create_replica(&mut self, descriptor: Descriptor) {
-        self.next.creates.push(descriptor);
+        self.events.push(Event::Create(descriptor));
     }
 
     /// Counts a message that no correct peer would send. The first few of each turn are reported.
     pub(crate) fn refuse(&mut self, refused: RefusedMessage) {
         self.stats.messages_refused += 1;
-        if self.next.refused.len() < REFUSED_REPORTED_MAX {
-            self.next.refused.push(refused);
+        if self.refused_in_turn < REFUSED_REPORTED_MAX {
+            self.refused_in_turn += 1;
+            self.events.push(Event::Refused(refused));
         }
     }
 
@@ -215,14 +196,9 @@ impl TurnOutbox {
     pub(crate) fn start_job(&mut self, waiter: Waiter, job: Job) -> u64 {
         self.last_job += 1;
         let job = (self.last_job, job);
-        match waiter {
-            Waiter::Chunk(..) => self.next.stagings.push(job),
-            _ if waiter.needs_read_budget() => {
-                if let Some(job) = self.read_budget.admit_job(job) {
-                    self.next.jobs.push(job);
-                }
-            }
-            _ => self.next.jobs.push(job),
+        let admitted = if waiter.needs_read_budget() { self.read_budget.admit_job(job) } else { Some(job) };
+        if let Some((token, job)) = admitted {
+            self.events.push(Event::Job { token, job, is_long: matches!(waiter, Waiter::Chunk(..)) });
         }
         self.jobs.insert(self.last_job, waiter);
         self.last_job
@@ -232,9 +208,9 @@ impl TurnOutbox {
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
         let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never requested"));
         if waiter.needs_read_budget()
-            && let Some(job) = self.read_budget.on_job_done()
+            && let Some((token, job)) = self.read_budget.on_job_done()
         {
-            self.next.jobs.push(job);
+            self.events.push(Event::Job { token, job, is_long: false });
         }
         waiter
     }
@@ -242,31 +218,26 @@ impl TurnOutbox {
     pub(crate) fn is_empty(&self) -> bool {
         self.sends.is_empty()
             && !self.read_budget.has_deferred()
-            && self.next.answers.is_empty()
+            && self.answers.is_empty()
             && self.events.is_empty()
-            && self.next.dump_saves.is_empty()
-            && self.next.dump_reads.is_empty()
-            && self.next.dump_removes.is_empty()
-            && self.next.jobs.is_empty()
-            && self.next.stagings.is_empty()
-            && self.next.creates.is_empty()
-            && self.next.refused.is_empty()
     }
 
     pub(crate) fn move_to(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         for (to, message) in self.sends.drain(..) {
             sink.send(to, message);
         }
-        out.answers.append(&mut self.next.answers);
-        if !self.next.has_rare_work() {
+        out.answers.append(&mut self.answers);
+        if self.events.is_empty() && self.notices.is_empty() {
             return;
         }
-        out.dump_saves.append(&mut self.next.dump_saves);
-        out.dump_reads.append(&mut self.next.dump_reads);
-        out.dump_removes.append(&mut self.next.dump_removes);
-        out.jobs.append(&mut self.next.jobs);
-        out.stagings.append(&mut self.next.stagings);
-        out.creates.append(&mut self.next.creates);
-        out.refused.append(&mut self.next.refused);
+        for event in &self.events {
+            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
+                self.callers.close(*id);
+            }
+        }
+        self.refused_in_turn = 0;
+        // These lists are taken, so that a burst leaves no large buffer behind.
+        out.events.extend(std::mem::take(&mut self.notices));
+        out.events.extend(std::mem::take(&mut self.events));
     }
 }

@@ -1,117 +1,21 @@
-//! The output of one turn of a core: WAL records, messages, answers and background work.
+//! The output of one turn of a core: responses, and the events that stand for all rare work.
+//! Records and most messages go to the [`Sink`](crate::Sink) instead.
 //!
 //! It is plain data, in buffers that the worker reuses. `Output` says in which order the worker must carry it out.
 
+use crate::activity::Activity;
+use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::leader_request::{LeaderReply, PauseView, TransactionRecovery};
 use crate::machine::{Dump, Job};
+use crate::ownership::Frozen;
 use crate::peer::{PeerBatch, PeerMessage};
 use crate::request::{Answer, RequestId};
-use bytes::Bytes;
-use floe_raft::{Entry, HardState, Mark, Nonsense, ReplicaId, WriteId};
+use crate::split_event::SplitEvent;
+use floe_raft::{Nonsense, ReplicaId, WriteId};
 use std::collections::BTreeMap;
 use std::fmt;
-
-/// A record for the core's WAL. All records of one turn form one group commit, and must be written in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogWrite {
-    /// Appends entries to a shard's Raft log, replacing any existing entries from the first index on.
-    Entries {
-        /// The shard.
-        shard: ShardId,
-        /// Its replica here.
-        replica: ReplicaId,
-        /// Consecutive entries.
-        entries: Vec<Entry>,
-    },
-    /// Raft's term and vote, and a hint of the commit index.
-    HardState {
-        /// The shard.
-        shard: ShardId,
-        /// Its replica here.
-        replica: ReplicaId,
-        /// The state.
-        state: HardState,
-    },
-    /// Records that a snapshot at `flushed` is durable, so the Raft log up to that entry is no longer needed.
-    TruncatePrefix {
-        /// The shard.
-        shard: ShardId,
-        /// Its replica here.
-        replica: ReplicaId,
-        /// The last entry that the snapshot covers.
-        flushed: Mark,
-        /// The snapshot's number.
-        generation: u64,
-    },
-    /// Replaces the state with a leader's snapshot, which is saved as `generation`. This record is the commit point
-    /// of a snapshot transfer.
-    SnapshotInstall {
-        /// The shard.
-        shard: ShardId,
-        /// Its replica here.
-        replica: ReplicaId,
-        /// The last entry that the snapshot covers.
-        mark: Mark,
-        /// The snapshot's number on this node.
-        generation: u64,
-        /// The encoded descriptor at `mark`.
-        descriptor: Bytes,
-        /// Whether the entries after `mark` are kept.
-        keep_suffix: bool,
-    },
-    /// Destroys the replica and its log permanently. Only replicas with higher ids may be created here later.
-    Tombstone {
-        /// The shard.
-        shard: ShardId,
-        /// The lowest replica id that may still be created. It is above that of the destroyed replica.
-        lowest_replica: u64,
-    },
-    /// The complete durable state of one replica. It is written for a new replica, and to free old WAL segments by
-    /// copying a replica's records forward.
-    Reset(Box<ShardState>),
-}
-
-/// Everything that is durable about one replica, except for the snapshot file that it refers to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShardState {
-    /// The shard.
-    pub shard: ShardId,
-    /// Its replica here.
-    pub replica: ReplicaId,
-    /// Incremented each time the shard moves to another core's WAL stream. At startup, the copy with the highest
-    /// wins.
-    pub home_epoch: u64,
-    /// Encoded descriptor as of `flushed`.
-    pub descriptor: Bytes,
-    /// Raft's term and vote, and a hint of the commit index.
-    pub hard_state: HardState,
-    /// The last entry that the snapshot `generation` covers. The log starts after it.
-    pub flushed: Mark,
-    /// The snapshot's number, or 0 if there is none because the state at `flushed` is empty.
-    pub generation: u64,
-    /// The log after `flushed`.
-    pub entries: Vec<Entry>,
-    /// The lowest replica id that is still accepted for this shard on this node.
-    pub lowest_replica: u64,
-}
-
-impl ShardState {
-    /// A new replica whose log begins after `flushed`, and that has no snapshot yet.
-    pub(crate) fn first(descriptor: &Descriptor, replica: ReplicaId, flushed: Mark) -> Self {
-        Self {
-            shard: descriptor.shard,
-            replica,
-            home_epoch: 1,
-            descriptor: descriptor.encode(),
-            hard_state: HardState { term: flushed.term, ..HardState::default() },
-            flushed,
-            generation: 0,
-            entries: Vec::new(),
-            lowest_replica: replica.get(),
-        }
-    }
-}
 
 /// Identifies a WAL write that a replica is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,60 +109,72 @@ pub struct RefusedMessage {
     pub why: Fault,
 }
 
-/// The output of one turn.
+/// Work or news that most turns do not have.
+pub enum Event {
+    /// The reply to a `LeaderRequest`. Refusals and the results of cleanups are delivered as answers instead.
+    Reply(RequestId, LeaderReply),
+    /// The worker must retain this view, and identify it in the reply to the `Resume` request.
+    Resumed(RequestId, Box<PauseView>),
+    /// A job to run in the background. Report its result with [`crate::MultiRaft::job_done`].
+    Job {
+        /// The token to pass back with the result.
+        token: u64,
+        /// The work.
+        job: Job,
+        /// Whether it stages a chunk of an incoming snapshot. That can take long, so reads should not queue behind it.
+        is_long: bool,
+    },
+    /// A snapshot to save. Report the result with [`crate::MultiRaft::dump_saved`].
+    SaveSnapshot(DumpSave),
+    /// A snapshot chunk to read. Report the result with [`crate::MultiRaft::dump_read`].
+    ReadSnapshot(DumpRead),
+    /// A snapshot file to remove. No report is needed.
+    RemoveSnapshot(DumpRemove),
+    /// A leader has ordered this core to create a replica. See [`crate::MultiRaft::create`].
+    Create(Descriptor),
+    /// The shard's replica on this core was destroyed.
+    Destroyed(ShardId),
+    /// A step of a split. Handle these before the turn's answers, so that a rejected caller finds the new ranges.
+    Split(SplitEvent),
+    /// An unfinished transaction that the node's coordinator has to recover.
+    Recover(TransactionRecovery),
+    /// A frozen shard whose state must be sent to its left neighbour.
+    Frozen(Box<Frozen>),
+    /// A replica has applied the entry of a consistency check.
+    Checked(Box<CheckedState>),
+    /// An invalid message, for the operator. Only a few per turn are reported, and [`crate::Stats`] counts all.
+    Refused(RefusedMessage),
+    /// This shard's follower on that core has lost entries that it had acknowledged.
+    EntriesLost(ShardId, CoreAddr),
+    /// The disk has no room for this shard's snapshot of that many bytes.
+    OutOfRoom(ShardId, u64),
+    /// The rows of an oversized shard could not be read, for this reason. The search for a split key is repeated.
+    SplitFailed(ShardId, String),
+    /// Something to write to the log output.
+    Activity(Box<Activity>),
+}
+
+/// The output of one turn, apart from what the [`Sink`](crate::Sink) has received.
 ///
 /// The worker must proceed in this order:
 ///
-/// 1. Append `writes` to the WAL.
+/// 1. Publish the views of the shards in `turned`.
 /// 2. Keep `persists` and `sends_after` until everything appended so far is durable.
-/// 3. Send `sends`.
-/// 4. Handle the remaining fields.
+/// 3. Handle the remaining fields.
 #[derive(Default)]
 pub struct Output {
-    /// Records to append to the WAL.
-    pub writes: Vec<LogWrite>,
-    /// Tokens to pass to [`crate::MultiRaft::persisted`] once `writes` are durable.
+    /// Shards that had a turn, so that [`crate::MultiRaft::readable`] may have changed for them.
+    pub turned: Vec<ShardId>,
+    /// Tokens to pass to [`crate::MultiRaft::persisted`] once the turn's records are durable.
     pub persists: Vec<PersistToken>,
-    /// Messages to send immediately.
-    pub sends: BTreeMap<CoreAddr, PeerBatch>,
     /// Messages to send once everything appended to the WAL so far is durable.
     pub sends_after: Vec<(CoreAddr, PeerMessage)>,
+    /// The coalesced Raft heartbeats and their responses, to send immediately.
+    pub heartbeats: BTreeMap<CoreAddr, PeerBatch>,
     /// Answers for the callers.
     pub answers: Vec<(RequestId, Answer)>,
     /// Shards whose leader has changed as far as this core knows, with the new leader's node if there is one.
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
-    /// Snapshots to save. Report each result with [`crate::MultiRaft::dump_saved`].
-    pub dump_saves: Vec<DumpSave>,
-    /// Snapshot chunks to read. Report each result with [`crate::MultiRaft::dump_read`].
-    pub dump_reads: Vec<DumpRead>,
-    /// Jobs to run in the background, with their tokens. Report each result with [`crate::MultiRaft::job_done`].
-    pub jobs: Vec<(u64, Job)>,
-    /// Jobs that stage chunks of incoming snapshots. Report them like other jobs. They can take long, so reads
-    /// should not queue behind them.
-    pub stagings: Vec<(u64, Job)>,
-    /// Snapshot files to remove. No report is needed.
-    pub dump_removes: Vec<DumpRemove>,
-    /// Replicas that their leaders have ordered this core to create. See [`crate::MultiRaft::create`].
-    pub creates: Vec<Descriptor>,
-    /// Shards that had a turn, so that [`crate::MultiRaft::readable`] may have changed for them. The worker must
-    /// publish those changes before it sends any message or answer of this output.
-    pub turned: Vec<ShardId>,
-    /// Invalid messages to report to the operator. This is only a sample; [`Stats::messages_refused`](crate::Stats)
-    /// counts all of them.
-    pub refused: Vec<RefusedMessage>,
-}
-
-impl Output {
-    /// Whether there are snapshots, jobs, replicas to create or rejected messages. Most turns have none of them.
-    #[doc(hidden)]
-    #[inline]
-    pub fn has_rare_work(&self) -> bool {
-        !(self.dump_saves.is_empty()
-            && self.dump_reads.is_empty()
-            && self.dump_removes.is_empty()
-            && self.jobs.is_empty()
-            && self.stagings.is_empty()
-            && self.creates.is_empty()
-            && self.refused.is_empty())
-    }
+    /// Everything else, in the order in which it arose.
+    pub events: Vec<Event>,
 }

@@ -1,16 +1,14 @@
 //! The messages between the cores of two nodes.
 //!
 //! Everything that one core sends to another in one turn forms a `PeerBatch`, which is one frame on the wire. The
-//! heartbeats of all groups are coalesced into one `Beat`. These types are part of the released API and of the
-//! protocol.
+//! heartbeats of all groups are coalesced into one `Beat`.
 
 mod chunk_position;
 
 pub(crate) use chunk_position::ChunkPosition;
 
 use crate::descriptor::Descriptor;
-use crate::ids::{Epoch, NodeId, ShardId};
-use crate::request::{Answer, Request};
+use crate::ids::{Epoch, ShardId};
 use bytes::Bytes;
 use floe_raft::{FollowerStamp, LeaderStamp, Mark, Message, ReplicaId, Term};
 
@@ -30,27 +28,9 @@ impl PeerBatch {
     pub fn is_empty(&self) -> bool {
         self.beat.is_none() && self.beat_reply.is_none() && self.messages.is_empty()
     }
-
-    /// Removes the heartbeats and election messages, and returns them as a batch of their own. Leaderships depend
-    /// on them, so they must not queue behind long messages.
-    ///
-    /// A [`GroupQuiet`] stays in this batch, because any message that it overtook would wake the group again.
-    pub fn take_urgent(&mut self) -> Self {
-        let mut beat = self.beat.take();
-        if let Some(heartbeat) = beat.as_mut().filter(|heartbeat| !heartbeat.quiet.is_empty()) {
-            let quiet = std::mem::take(&mut heartbeat.quiet);
-            self.beat = Some(Beat { quiet, ..Beat::of(heartbeat.boot_epoch) });
-        }
-        let is_urgent = |message: &mut PeerMessage| match message {
-            PeerMessage::Raft { message, .. } => message.body.is_of_election(),
-            _ => false,
-        };
-        let messages = self.messages.extract_if(.., is_urgent).collect();
-        Self { beat, beat_reply: self.beat_reply.take(), messages }
-    }
 }
 
-/// A coalesced heartbeat. There is one per pair of cores and interval, regardless of the number of groups.
+/// A coalesced heartbeat. It carries the Raft heartbeats of all groups between two cores in one turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "Heartbeat")]
 pub struct Beat {
@@ -59,31 +39,13 @@ pub struct Beat {
     /// One entry for each group that needs a heartbeat, because it has a pending ReadIndex round, or because it is
     /// active and has sent no append to this peer in the last interval.
     pub groups: Vec<GroupBeat>,
-    /// The groups that are becoming quiescent. From then on, any heartbeat of this core shows that their leaders
-    /// are alive.
-    pub quiet: Vec<GroupQuiet>,
 }
 
 impl Beat {
     /// A heartbeat without any groups.
     pub fn of(boot_epoch: u64) -> Self {
-        Self { boot_epoch, groups: Vec::new(), quiet: Vec::new() }
+        Self { boot_epoch, groups: Vec::new() }
     }
-}
-
-/// A leader's notice to one follower that the group is becoming quiescent ([`floe_raft::Body::Quiesce`]).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupQuiet {
-    /// The group.
-    pub shard: ShardId,
-    /// The leader.
-    pub from: ReplicaId,
-    /// The follower.
-    pub to: ReplicaId,
-    /// The leader's term.
-    pub term: Term,
-    /// The last entry of the leader's log, which is committed.
-    pub last: Mark,
 }
 
 /// A leader's heartbeat to one follower ([`floe_raft::Body::Heartbeat`]).
@@ -134,7 +96,7 @@ pub struct GroupBeatReply {
     pub stamp: FollowerStamp,
 }
 
-/// One message between cores of two nodes.
+/// One message between replicas on two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
     /// A Raft message of one group. Heartbeats and their replies travel in [`Beat`] and [`BeatReply`] instead.
@@ -214,23 +176,5 @@ pub enum PeerMessage {
         to: ReplicaId,
         /// The shard's descriptor.
         descriptor: Box<Descriptor>,
-    },
-    /// A client's request, forwarded to the leader's node.
-    Request {
-        /// The sender's id for the request.
-        id: u64,
-        /// The node that first received the request.
-        origin: NodeId,
-        /// The nanoseconds left until its deadline.
-        remaining_ns: u64,
-        /// The request.
-        request: Request,
-    },
-    /// The answer to a forwarded request.
-    Answer {
-        /// The id of the request.
-        id: u64,
-        /// The outcome.
-        answer: Answer,
     },
 }

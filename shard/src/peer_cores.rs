@@ -113,11 +113,6 @@ impl Peers {
         self.liveness_by_core.get(&core).map_or(Nanos::MAX, |liveness| liveness.booted_at)
     }
 
-    /// The boot epoch under which a core was last heard.
-    pub(crate) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
-        self.liveness_by_core.get(&core).map(|liveness| liveness.boot_epoch)
-    }
-
     /// Records that a node is connected. If both nodes have the same number of cores, this core talks only to the
     /// core with the same number. Otherwise it may talk to any of them.
     pub(super) fn up(&mut self, node: NodeId, cores: u16) {

@@ -26,7 +26,7 @@ use crate::replica::{ChangeAttempt, Lifecycle, Replica, RequestedChange};
 use crate::request::{Answer, BusyReason, Refusal};
 use crate::table::{ReplicaTable, RoundRobinCursor};
 use floe_raft::ReplicaId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// How many times a restored replica asks whether it is still a member, if it may have been removed.
 const MEMBERSHIP_QUERIES: u8 = 32;
@@ -36,8 +36,6 @@ pub(crate) struct Placement {
     me: CoreAddr,
     /// For each shard whose replica here was destroyed, the lowest replica id that may still be created.
     tombstones: BTreeMap<ShardId, u64>,
-    /// Shards whose replicas were destroyed since the worker last asked.
-    destroyed: BTreeSet<ShardId>,
     /// The slots of replicas that [may have been removed](Replica::may_have_missed_removal), and how many more times
     /// each will ask the other members.
     maybe_removed: BTreeMap<usize, u8>,
@@ -51,7 +49,6 @@ impl Placement {
         Self {
             me,
             tombstones: BTreeMap::new(),
-            destroyed: BTreeSet::new(),
             maybe_removed: BTreeMap::new(),
             maybe_removed_cursor: RoundRobinCursor::default(),
             is_meta_alive: false,
@@ -108,15 +105,6 @@ impl Placement {
 
     pub(crate) fn on_leaving(&mut self, slot: usize) {
         self.maybe_removed.remove(&slot);
-    }
-
-    pub(crate) fn on_destroyed(&mut self, shard: ShardId, replica: ReplicaId) {
-        self.destroyed.insert(shard);
-        self.forbid(shard, replica.get() + 1);
-    }
-
-    pub(crate) fn take_destroyed(&mut self) -> BTreeSet<ShardId> {
-        std::mem::take(&mut self.destroyed)
     }
 
     /// Makes the replicas that may have been removed send their descriptors to the other members. It is called once

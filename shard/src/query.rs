@@ -123,26 +123,3 @@ impl Row {
         self.value.version == RESUME_MARKER_VERSION && self.value.value.is_empty()
     }
 }
-
-/// Marks a [custom](Query::custom) query. No real view has the number 0.
-const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
-
-impl Query {
-    /// Builds a query for [`StateMachine::query`](crate::StateMachine::query) on the shard that owns `key`.
-    ///
-    /// [`Request`](crate::Request) cannot get a new variant, so the query is encoded as a `Scan` with an
-    /// impossible view id.
-    #[doc(hidden)]
-    pub fn custom(key: Bytes, payload: Bytes) -> Self {
-        Self::Scan { start: key, end: payload, limit: 0, bytes_max: 0, reverse: false, view: Some(CUSTOM) }
-    }
-
-    /// The key and the payload of a [custom](Query::custom) query.
-    #[doc(hidden)]
-    pub fn as_custom(&self) -> Option<(&Bytes, &Bytes)> {
-        match self {
-            Self::Scan { start, end, view: Some(CUSTOM), .. } => Some((start, end)),
-            _ => None,
-        }
-    }
-}

@@ -1,12 +1,11 @@
-//! The request and response types of a core: [`Request`], [`Answer`], and the reasons for a failure.
+//! What a replica responds: an [`Answer`], and the reasons for a failure.
 //!
 //! A failed request is either `Refused`, which guarantees that it had no effect, or `Unknown`, which means that it
 //! may or may not take effect.
 //!
-//! Requests and answers cross the wire when they are forwarded, so a new field must be added to the codec, too.
+//! Answers cross the wire when a request was forwarded, so a new field must be added to the codec, too.
 
 mod refusals;
-mod to_shard;
 
 use crate::command::VALUE_BYTES_MAX;
 use crate::descriptor::Descriptor;
@@ -18,7 +17,6 @@ use std::fmt;
 use std::time::Duration;
 
 pub use crate::query::{Query, Row, Versioned, ViewId};
-pub use to_shard::Request;
 
 /// Identifies one request in flight on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -241,7 +239,6 @@ impl Answer {
 
 /// The reason why a request was rejected. A rejected request is guaranteed to have had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Refusal {
     /// A resource limit was reached. Retry later, at a lower rate.
     Busy(BusyReason),
@@ -324,16 +321,13 @@ pub enum Refusal {
     Aborted,
     /// This replica leaves the request to the others, because it is corrupt, has no state yet, or is not catching
     /// up.
-    #[doc(hidden)]
-    AskAnother { shard: ShardId },
+    AskAnother {
+        /// The requested shard.
+        shard: ShardId,
+    },
     /// The shard cannot take this step of a merge now.
-    #[doc(hidden)]
     Merging,
-    /// The cluster does not accept this kind of request yet, so trying another node will not help.
-    #[doc(hidden)]
-    Disabled { reason: String },
     /// The node in the caller's own process has stopped.
-    #[doc(hidden)]
     Stopped,
 }
 

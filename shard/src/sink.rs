@@ -4,30 +4,22 @@
 //! The turn therefore lends them to the sink while it steps their replica. At that point they are in the CPU cache,
 //! and cannot have been dropped from the log. No entry is cloned, and no vector is allocated for a range of
 //! entries.
-//!
-//! [`MultiRaft::collect`](crate::MultiRaft::collect) runs the same code, with a sink that clones.
 
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
-use bytes::Bytes;
+use crate::record::Record;
 use floe_raft::{Ack, Entries, LentAppend, ReplicaId};
 
-/// Receives what would otherwise go into `Output::writes` and the messages of `Output::sends`, in the same order.
+/// Receives the records and messages of a turn, each in the order in which they must be written or sent.
 pub trait Sink {
     /// Appends a record to the core's WAL.
-    fn write(&mut self, write: LogWrite);
+    fn write(&mut self, record: Record);
 
-    /// Appends a [`LogWrite::Reset`] together with the snapshot that it refers to (`replica/wal_snapshot.rs`).
-    fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes);
-
-    /// Appends a [`LogWrite::Entries`]. There is at least one entry.
+    /// Appends a [`Record::Entries`]. There is at least one entry.
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>);
 
-    /// The number of the WAL frame that holds the last record, counted from 1. Only the fast path needs it.
-    fn last_frame(&self) -> u64 {
-        0
-    }
+    /// The number of the WAL frame that holds the last record, counted from 1.
+    fn last_frame(&self) -> u64;
 
     /// Hints that a record of this shard may follow soon. `depth` is the number of pointers to follow, first 1 and
     /// then 2.

@@ -147,15 +147,13 @@ impl Snapshots {
         &mut self,
         slot: usize,
         to: ReplicaId,
-        accepts_manifest: bool,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
         if table[slot].routes.to(to).is_some() {
             table.watch(slot);
         }
-        if with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.begin(to, accepts_manifest, leader))
-        {
+        if with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.begin(to, leader)) {
             self.schedule.request_for_follower(slot, table);
         }
     }
@@ -163,7 +161,7 @@ impl Snapshots {
     /// Starts a transfer to a corrupt follower. It always gets a new snapshot, because it has already applied what
     /// the existing one holds.
     pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut ReplicaTable) {
-        if table[slot].work.outgoing.add_waiting(to, true) {
+        if table[slot].work.outgoing.add_waiting(to) {
             table.watch(slot);
             self.schedule.request_for_follower(slot, table);
         }

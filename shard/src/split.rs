@@ -34,11 +34,12 @@ mod planted;
 
 use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
+use crate::output::{Event, Output};
 use crate::replica::Replica;
+use crate::split_event::SplitEvent;
 use floe_raft::Index;
 use std::collections::BTreeMap;
 
-pub use child::Half;
 pub use finder::{IN_MEMORY_SPLIT_DIVISOR, SplitLimits};
 pub(crate) use order::{advance_order, cancel_order};
 
@@ -47,29 +48,6 @@ pub(crate) enum SampledRequest<'a> {
     Command(&'a [u8]),
     Read(&'a [u8]),
     NoKey,
-}
-
-/// Work that a split needs from the core's worker.
-pub enum SplitEvent {
-    /// A range has changed. The worker should add this descriptor to its routing maps.
-    Range(Descriptor),
-    /// A split child's state. Pass it to [`crate::MultiRaft::adopt`] on the child's core, once that core has
-    /// replayed its WAL.
-    Half(Box<Half>),
-    /// A split has finished on this node. Call [`crate::MultiRaft::finish_split`] on the parent's core.
-    Finished {
-        /// The shard that has split.
-        parent: ShardId,
-        /// The shard that was split off.
-        child: ShardId,
-    },
-    /// A shard should have a voter on this node, but it does not exist. See [`crate::MultiRaft::create_missed`].
-    Missed {
-        /// The descriptor that lists the voter.
-        descriptor: Descriptor,
-        /// Whether this information is an order from the shard's leader.
-        is_ordered: bool,
-    },
 }
 
 /// The splits in progress on one core.
@@ -85,8 +63,11 @@ pub(crate) struct Splits {
 }
 
 impl Splits {
-    pub(crate) fn take_events(&mut self) -> Vec<SplitEvent> {
-        std::mem::take(&mut self.events)
+    #[inline]
+    pub(crate) fn move_events_to(&mut self, out: &mut Output) {
+        if !self.events.is_empty() {
+            out.events.extend(self.events.drain(..).map(Event::Split));
+        }
     }
 
     /// Called after a replica's turn. Returns whether the replica should flush in preparation for a split.

@@ -25,21 +25,19 @@ use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};
 use floe_core::boot_record::{BootRecord, BootstrapStage, Founding, StreamSet};
 use floe_core::op::Op;
+use floe_core::op::{Envelope, Reply};
 use floe_core::placement::recovery::{RecoveryRequest, StoredPlan};
 use floe_core::protocol::codec;
-use floe_core::protocol::codec::{
-    Info, check_body, decode, decode_info, encode, encode_info, parse_client_header,
-};
+use floe_core::protocol::codec::{Info, check_body, decode, decode_info, encode_info, parse_client_header};
 use floe_core::protocol::control::{ControlMessage, ControlRequest};
-use floe_core::protocol::transaction::{TransactionMessage, TransactionRequest};
 use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ownership::{MergeRequest, RecoveryOrder};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{Consistency, Query, Request};
+use floe_shard::request::{Consistency, Query};
 use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::{
-    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Route,
-    Stamp, StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
+    COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Route, Stamp,
+    StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
 };
 use floe_wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
 use floe_wal::{Record, ShardState};
@@ -89,11 +87,6 @@ fn aligned(bytes: &[u8]) -> Bytes {
     Bytes::from_owner(buffer)
 }
 
-/// Encodes a batch as a frame, including its header.
-fn encode_frame(batch: &PeerBatch) -> Vec<u8> {
-    encode(batch).parts.concat()
-}
-
 /// Fuzzes a network frame, which is a header followed by a body. Both checksums are fixed up.
 pub fn frame(bytes: &[u8]) {
     let Some((header, body)) = bytes.split_first_chunk::<{ codec::HEADER_LEN }>() else { return };
@@ -109,7 +102,7 @@ pub fn frame(bytes: &[u8]) {
     // Try the body as each kind of frame, whatever the header says.
     let body = aligned(body);
     if let Ok(batch) = decode(body.clone()) {
-        let again = encode_frame(&batch);
+        let again = codec::encode_batch(&batch).parts.concat();
         let again = decode(aligned(&again[codec::HEADER_LEN..])).expect("what was encoded can be decoded");
         assert_eq!(again, batch, "a batch does not round-trip");
     }
@@ -140,19 +133,17 @@ pub fn frame(bytes: &[u8]) {
 }
 
 fn frames() -> Vec<Vec<u8>> {
-    let request =
-        |id, request| PeerMessage::Request { id, remaining_ns: 1_000_000, origin: NodeId(0), request };
+    let request = |id, request| Envelope::Request { id, remaining_ns: 1_000_000, op: request };
     let put = floe_shard::encode_put(1, b"key", b"value").expect("a small put");
     let query =
         Query::Scan { start: "a".into(), end: "b".into(), limit: 3, bytes_max: 9, reverse: true, view: None };
     let consistency = Consistency::Stale { max: Duration::from_secs(3) };
-    let read = Request::Read { shard: ShardId(2), range_epoch: 1, query, consistency };
-    let messages = vec![request(1, Request::Write { shard: ShardId(1), command: put }), request(2, read)];
-    let batch = PeerBatch { messages, ..PeerBatch::default() };
+    let read = Op::Read { shard: ShardId(2), range_epoch: 1, query, consistency };
+    let messages = vec![request(1, Op::Write { shard: ShardId(1), command: put }), request(2, read)];
     let infos = [Info::ForgetStore { node: 3 }, Info::Forgotten { refusal: "it is a member".into() }];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
     infos
-        .chain([encode_frame(&batch), short_rows(), short_client_rows()])
+        .chain([Envelope::encode(messages).concat(), short_rows(), short_client_rows()])
         .chain(control_frames())
         .chain(control::examples())
         .collect()
@@ -196,15 +187,12 @@ fn control_frames() -> [Vec<u8>; 2] {
     let mut plan = StoredPlan::default();
     plan.orders.push((1, 2, RecoveryOrder::CreateEmpty(example_descriptor().encode())));
     let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
-    let absorb = TransactionRequest::Leader(
-        (1, 2),
-        LeaderRequest::Merge(MergeRequest::Absorb(example_snapshot().into())).into(),
-    );
+    let absorb = LeaderRequest::Merge(MergeRequest::Absorb(example_snapshot().into()));
+    let op = Op::Leader(Route { shard: ShardId(1), range_epoch: 2 }, absorb.into());
     [
-        ControlMessage::Request { id: 1, remaining_ns: 2, request },
-        ControlMessage::Transactions(vec![TransactionMessage::Request(1, 2, absorb)]),
+        ControlMessage::Request { id: 1, remaining_ns: 2, request }.encode().expect("it is small"),
+        Envelope::encode(vec![Envelope::Request { id: 1, remaining_ns: 2, op }]).concat(),
     ]
-    .map(|message| message.encode().expect("it is small"))
 }
 
 /// Fuzzes the hello, which is the first message that each end of a connection sends.
@@ -344,7 +332,7 @@ fn example_snapshot() -> Vec<u8> {
     let membership = descriptor.membership();
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };
     let mut results = Results::default();
-    results.note(Stamp { handle: 1, number: 3, lowest_open: 2 }, &Answer::Written { version: 8 });
+    results.note(Stamp { handle: 1, number: 3, lowest_open: 2 }, &floe_shard::Answer::Written { version: 8 });
     encode_dump_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
 }
 

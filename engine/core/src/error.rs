@@ -393,17 +393,32 @@ from_refusal! { TransferError:
 }
 
 /// Describes a refusal for which the error type has no dedicated variant.
-fn explain(refusal: &Refusal) -> String {
+pub(crate) fn explain(refusal: &Refusal) -> String {
     match refusal {
         Refusal::NotLeader { leader: Some(leader) } => format!("node {leader} leads the shard"),
         Refusal::NotLeader { leader: None } => "the shard has no known leader".into(),
-        Refusal::NoSuchShard { shard } => format!("no replica of shard {shard} is reachable"),
+        Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => {
+            format!("no replica of shard {shard} is reachable")
+        }
         Refusal::Overwritten => "the request was dropped by a leader change".into(),
         Refusal::Stopped => NODE_STOPPED.into(),
-        Refusal::Unavailable { reason } | Refusal::Disabled { reason } => reason.clone(),
+        Refusal::Unavailable { reason } | Refusal::BadCommand { reason } | Refusal::Denied { reason } => {
+            reason.clone()
+        }
         Refusal::BadChange { reason } => format!("invalid membership change: {reason}"),
         Refusal::NotAMember { node } => format!("node {node} has no replica of the shard"),
-        other => format!("{other:?}"),
+        Refusal::Busy(reason) => reason.to_string(),
+        Refusal::Merging => "the shard is being merged".into(),
+        Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor } => {
+            format!("shard {} no longer has these keys", descriptor.shard)
+        }
+        Refusal::SpansShards { .. } => "a split has put the keys into different shards".into(),
+        Refusal::DeadlinePassed => "the deadline passed".into(),
+        Refusal::TooStale { age } => format!("the replica is {}", describe_age(age)),
+        Refusal::ViewGone => "the view was released".into(),
+        Refusal::Forgotten { .. } => "the shard no longer knows the outcome of an earlier attempt".into(),
+        Refusal::Locked { .. } => "a transaction has locked a key".into(),
+        Refusal::Aborted => "the transaction was aborted".into(),
     }
 }
 

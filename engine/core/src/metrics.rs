@@ -6,7 +6,7 @@
 use crate::op::Op;
 use crate::protocol::control::Notice;
 use crate::protocol::control::node_metrics::CoreLoad;
-use crate::protocol::transaction::{ContendedKey, LockedKey};
+use crate::protocol::control::{ContendedKey, LockedKey};
 use floe_os::counter::Counter;
 pub use floe_os::latency::Latency;
 use floe_os::latency::new_histogram;

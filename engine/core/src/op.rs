@@ -1,25 +1,32 @@
 //! [`Op`] is any request that is routed to a shard's leader or to a node, and [`Reply`] is its result.
 //!
-//! Clients, mailboxes, cores and gateways handle requests only in this form. `protocol/ops.rs` converts them to and
-//! from the messages that travel between processes.
+//! Clients, mailboxes, cores and gateways handle requests only in this form. Between processes they travel in an
+//! [`Envelope`].
 
+mod envelope;
 mod meta;
 mod transaction;
 
-pub use floe_shard::NODE_STOPPED;
+pub use envelope::Envelope;
 pub use meta::{ControlError, MetaResult};
-pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
+pub use transaction::{
+    HeldView, HolderRequest, NODES_ONLY_REASON, QueueEntry, Transact, reject_internal_step,
+};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::changes::{ChangesRequest, WaitPolicy};
-use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, STEP_VERSION_MUTATIONS, SmallBytes, Span};
+use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
     QueryResult, Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
 };
 use std::sync::Arc;
+
+/// The `Unavailable` reason that stands for [`Refusal::Stopped`] in public errors and on the wire.
+pub const NODE_STOPPED: &str =
+    "the node has shut down, or its core has failed: open it again, and use a new client";
 
 /// The fixed overhead that byte budgets charge for an op, in addition to its keys and values.
 pub const OP_BYTES: usize = 136;
@@ -29,9 +36,8 @@ pub const OP_BYTES: usize = 136;
 pub enum Op {
     /// Replicates and applies a command.
     Write { shard: ShardId, command: Bytes },
-    /// Reads a key or one page of a scan. With `is_keys_only`, the page's values are dropped before it leaves the
-    /// node.
-    Read { shard: ShardId, range_epoch: u64, query: Query, consistency: Consistency, is_keys_only: bool },
+    /// Reads a key or one page of a scan.
+    Read { shard: ShardId, range_epoch: u64, query: Query, consistency: Consistency },
     /// Queries a custom state machine.
     Query { route: Route, key: Bytes, payload: Bytes, consistency: Consistency },
     /// Transfers a shard's leadership.
@@ -148,22 +154,6 @@ impl Op {
         }
     }
 
-    /// Converts the result of a proposed step that may have appends, because control frames drop the version of
-    /// [`Reply::Written`].
-    #[inline]
-    pub(crate) fn keep_version(&self, reply: Reply) -> Reply {
-        match (self, reply) {
-            (Self::Leader(..), Reply::Written { version })
-                if self
-                    .command()
-                    .is_some_and(|command| CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS) =>
-            {
-                Reply::Leader(LeaderReply::Written(version).into())
-            }
-            (_, reply) => reply,
-        }
-    }
-
     /// The required consistency, if the op is a read or a query.
     #[inline]
     pub fn consistency(&self) -> Option<Consistency> {
@@ -171,6 +161,12 @@ impl Op {
             Self::Read { consistency, .. } | Self::Query { consistency, .. } => Some(*consistency),
             _ => None,
         }
+    }
+
+    /// Whether the op is a scan whose values are dropped before they leave the node.
+    #[inline]
+    pub fn is_keys_only(&self) -> bool {
+        matches!(self, Self::Read { query, .. } if query.is_keys_only())
     }
 
     /// Whether it is a read or a query.
@@ -196,7 +192,7 @@ impl Op {
     /// Returns the view and the key if the op may be a snapshot's get.
     #[inline]
     pub fn as_snapshot_get(&self) -> Option<(ViewId, &Bytes)> {
-        let Self::Read { query, is_keys_only: false, .. } = self else { return None };
+        let Self::Read { query, .. } = self else { return None };
         query.as_get_in_view()
     }
 
@@ -261,6 +257,7 @@ impl Op {
                 CommandHead::split(command).is_some_and(|(head, _)| head.wants_reply)
             }
             (Self::Read { query, .. }, Reply::Rows { rows, rest }) => query.accepts(rows, rest),
+            (Self::Leader(..) | Self::Transact(..), Reply::Written { .. }) => self.has_side_effects(),
             (_, Reply::Written { .. } | Reply::Value(_) | Reply::Rows { .. }) => false,
             _ => self.class() != OpClass::Shard,
         }
@@ -302,11 +299,7 @@ impl Reply {
 
     /// The version at which a command was applied, if the reply has it.
     pub fn version(&self) -> Option<u64> {
-        match self {
-            Self::Written { version } => Some(*version),
-            Self::Leader(reply) if let LeaderReply::Written(version) = **reply => Some(version),
-            _ => None,
-        }
+        if let Self::Written { version } = self { Some(*version) } else { None }
     }
 
     /// Whether a command was applied or a batch has committed.
@@ -314,14 +307,9 @@ impl Reply {
         *self == Self::Done || self.version().is_some()
     }
 
-    /// Like [`Reply::outcome`], for a step of a commit. With `keeps_version`, a success is a
-    /// [`LeaderReply::Written`], which reaches even a remote client with its version.
-    pub(crate) fn outcome_of_step(self, keeps_version: bool) -> Outcome {
-        match self.version() {
-            Some(version) if keeps_version => Ok(Self::Leader(LeaderReply::Written(version).into())),
-            Some(_) => Ok(Self::Done),
-            None => self.outcome(),
-        }
+    /// Like [`Reply::outcome`], but `Written` keeps its version, which the keys of a commit's appends contain.
+    pub(crate) fn outcome_with_version(self) -> Outcome {
+        if self.version().is_some() { Ok(self) } else { self.outcome() }
     }
 
     /// Extracts the reply to an `Op::Leader`.

@@ -4,12 +4,11 @@
 //! the [`incarnations`] that it has recorded, to detect a lost or outdated data directory.
 //!
 //! After that, both ends send frames ([`codec`]). A frame carries either a batch of reads, writes and Raft
-//! messages, or a [`control`] message, which includes the messages of a [`transaction`]. [`ops`] chooses the
-//! message for each op and reply.
+//! messages, or a [`control`] message. Ops and their replies travel in both kinds (`envelope.rs`).
 
 pub mod codec;
 pub mod control;
+mod envelope;
 pub mod hello;
 pub mod incarnations;
-pub mod ops;
-pub mod transaction;
+mod transaction;

@@ -222,8 +222,7 @@ mod tests {
         fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
             let query = Query::Get { key: Bytes::from_static(b"a") };
             let consistency = Consistency::Linearizable;
-            let request =
-                Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency, is_keys_only: false };
+            let request = Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
             let slot = Slot::new();
             let deadline = clock::now() + within_ns;
             let post = Post { request, deadline, park_until: deadline, slot: slot.clone() };

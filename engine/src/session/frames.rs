@@ -5,16 +5,14 @@
 
 use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
+use floe_core::op::{Envelope, OpClass};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
     ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames,
 };
 use floe_core::protocol::control::ControlMessage;
-use floe_core::protocol::ops::Message;
-use floe_core::protocol::transaction::TransactionMessage;
 use floe_os::sys;
 use floe_os::throttled;
-use floe_shard::peer::{PeerBatch, PeerMessage};
 use rkyv::util::AlignedVec;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read};
@@ -156,24 +154,22 @@ impl FrameReader {
 #[derive(Default)]
 pub(crate) struct Outgoing {
     pub(crate) plain: PlainFrames,
-    pub(crate) messages: Vec<PeerMessage>,
-    pub(crate) transactions: Vec<TransactionMessage>,
+    pub(crate) envelopes: Vec<Envelope>,
+    /// Whether one of those is of `OpClass::Shard`, so that a plain request must not overtake it.
+    pub(crate) is_ordered: bool,
     /// Frames that are already encoded. `None` stands for a frame that was too long to encode.
     pub(crate) encoded: Vec<Option<Vec<u8>>>,
 }
 
 impl Outgoing {
-    pub(crate) fn push(&mut self, message: Message) {
-        match message {
-            Message::Batch(message) => self.messages.push(message),
-            Message::Transaction(message) => self.transactions.push(message),
-            Message::Control(message) => self.encoded.push(message.encode()),
-        }
+    pub(crate) fn push(&mut self, envelope: Envelope) {
+        self.is_ordered |= envelope.class() == OpClass::Shard;
+        self.envelopes.push(envelope);
     }
 
     /// The number of requests or responses, excluding those in `encoded`.
     pub(crate) fn message_count(&self) -> usize {
-        self.plain.len() + self.messages.len() + self.transactions.len()
+        self.plain.len() + self.envelopes.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -198,12 +194,12 @@ impl FrameWriter {
         self.parts.is_empty() && self.sealed.is_empty()
     }
 
-    pub(crate) fn push(&mut self, Outgoing { plain, messages, transactions, encoded }: Outgoing) {
+    pub(crate) fn push(&mut self, Outgoing { plain, envelopes, encoded, .. }: Outgoing) {
         self.parts.extend(plain.finish());
-        if !messages.is_empty() {
-            self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
+        if !envelopes.is_empty() {
+            self.parts.extend(Envelope::encode(envelopes));
         }
-        for frame in TransactionMessage::group(transactions).map(|message| message.encode()).chain(encoded) {
+        for frame in encoded {
             match frame {
                 Some(bytes) => self.parts.push_back(bytes.into()),
                 None => throttled!(ERROR, "the response to a client's request doesn't fit into a frame"),

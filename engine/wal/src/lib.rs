@@ -143,9 +143,7 @@ pub use survey::{Finding, ReadOnlyDisk, SegmentSurvey, Survey, survey, survey_st
 pub use writer::Wal;
 
 use crate::disk::DiskPath;
-use bytes::Bytes;
-use floe_raft::{Entry, HardState, Mark, Nanos, ReplicaId};
-use floe_shard::{LogWrite, ShardId};
+use floe_raft::Nanos;
 
 /// A frame's sequence number, counted from 1 over the whole life of its stream. No number is used twice.
 pub type FrameSeq = u64;
@@ -199,129 +197,7 @@ impl WalConfig {
     }
 }
 
-/// One change that the caller appends to the WAL.
-///
-/// Six of the variants repeat [`LogWrite`], which converts into this type. They cannot share a definition, because both
-/// enums have been released. `LogWrite` is exhaustive, so it cannot gain `SnapshotReset` and `Promise`. And this type
-/// cannot wrap a `LogWrite`, because its own variants are part of the first release's API (`floe::wal::Record`).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
-    /// Replaces the suffix of a shard's log from the first entry's index on.
-    Entries {
-        /// The shard.
-        shard: ShardId,
-        /// The shard's replica on this node.
-        replica: ReplicaId,
-        /// The entries, without gaps. Each must fit into a record of [`RECORD_BYTES_MAX`].
-        entries: Vec<Entry>,
-    },
-    /// Replaces a replica's hard state. Its term must not decrease.
-    HardState {
-        /// The shard.
-        shard: ShardId,
-        /// The shard's replica on this node.
-        replica: ReplicaId,
-        /// The new hard state.
-        state: HardState,
-    },
-    /// Declares that the snapshot `generation` is durable and includes everything up to `flushed`, so the entries
-    /// up to there can be dropped. The record is ignored if a snapshot of a newer generation was installed before
-    /// it.
-    TruncatePrefix {
-        /// The shard.
-        shard: ShardId,
-        /// The shard's replica on this node.
-        replica: ReplicaId,
-        /// The shard's log starts after this mark from now on.
-        flushed: Mark,
-        /// The number of the snapshot that holds the state at `flushed`.
-        generation: u64,
-    },
-    /// Replaces the shard's state with a snapshot. The snapshot's files are already durable, and this record is the
-    /// commit point.
-    SnapshotInstall {
-        /// The shard.
-        shard: ShardId,
-        /// The shard's replica on this node.
-        replica: ReplicaId,
-        /// The shard's log starts after this mark from now on.
-        mark: Mark,
-        /// The number of the snapshot that holds the state at `mark`.
-        generation: u64,
-        /// The shard's descriptor at `mark`; opaque here.
-        descriptor: Bytes,
-        /// Whether the entries after `mark` are kept. They are if the log contains `mark`, because this replica has
-        /// acknowledged them and a commit may depend on that. Otherwise the shard's whole log is dropped.
-        keep_suffix: bool,
-    },
-    /// The complete live state of one shard, which becomes its new base. Every shard begins with such a record.
-    ShardReset(Box<ShardState>),
-    /// A `ShardReset` that contains the snapshot `generation`, which therefore has no file. The snapshot must not
-    /// be empty.
-    SnapshotReset(Box<ShardState>, Bytes),
-    /// The shard's replica on this node is destroyed. Only replicas with higher ids are accepted from now on.
-    ShardTombstone {
-        /// The shard.
-        shard: ShardId,
-        /// The lowest replica id that is accepted from now on.
-        lowest_replica: u64,
-    },
-    /// The longest lease promise that this core may give, which the next boot must wait out. The latest record
-    /// applies.
-    Promise {
-        /// The promise's duration.
-        largest_ns: u64,
-    },
-}
-
-impl Record {
-    /// Returns the name of the record's kind in the format.
-    pub fn kind_name(&self) -> &'static str {
-        match self {
-            Self::Entries { .. } => "Entries",
-            Self::HardState { .. } => "HardState",
-            Self::TruncatePrefix { .. } => "TruncatePrefix",
-            Self::SnapshotInstall { .. } => "SnapshotInstall",
-            Self::ShardReset(_) => "ShardReset",
-            Self::SnapshotReset(..) => "SnapshotReset",
-            Self::ShardTombstone { .. } => "ShardTombstone",
-            Self::Promise { .. } => "Promise",
-        }
-    }
-
-    /// The record's shard; `None` if the record concerns the whole stream.
-    pub fn shard(&self) -> Option<ShardId> {
-        match self {
-            Self::Entries { shard, .. }
-            | Self::HardState { shard, .. }
-            | Self::TruncatePrefix { shard, .. }
-            | Self::SnapshotInstall { shard, .. }
-            | Self::ShardTombstone { shard, .. } => Some(*shard),
-            Self::ShardReset(state) | Self::SnapshotReset(state, _) => Some(state.shard),
-            Self::Promise { .. } => None,
-        }
-    }
-}
-
-impl From<LogWrite> for Record {
-    #[inline]
-    fn from(write: LogWrite) -> Self {
-        match write {
-            LogWrite::Entries { shard, replica, entries } => Self::Entries { shard, replica, entries },
-            LogWrite::HardState { shard, replica, state } => Self::HardState { shard, replica, state },
-            LogWrite::TruncatePrefix { shard, replica, flushed, generation } => {
-                Self::TruncatePrefix { shard, replica, flushed, generation }
-            }
-            LogWrite::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix } => {
-                Self::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix }
-            }
-            LogWrite::Tombstone { shard, lowest_replica } => Self::ShardTombstone { shard, lowest_replica },
-            LogWrite::Reset(state) => Self::ShardReset(state),
-        }
-    }
-}
-
-pub use floe_shard::ShardState;
+pub use floe_shard::{Record, ShardState};
 
 /// The position after the last valid frame of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,6 @@ mod held_by_all;
 mod membership;
 mod memory_pressure;
 mod nonsense;
-mod quiescence;
 mod safety;
 mod scripts;
 mod slow_disks;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::command::changes::net_effect;
 use crate::command::transaction::Span;
+use crate::testing::Turns;
 use crate::*;
 use floe_raft::Nanos;
 use std::assert_matches;
@@ -46,13 +47,13 @@ impl Core {
 
     fn run_for(&mut self, ns: Nanos) {
         for _ in 0..20 {
-            let mut out = Output::default();
+            let mut out = Turns::default();
             self.now += ns / 20;
             self.multi.tick(self.now);
-            self.multi.collect(self.now, &mut out);
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             self.answers.extend(out.answers);
-            for event in self.multi.take_events() {
+            for event in out.events {
                 if let Event::Reply(id, reply) = event {
                     self.replies.insert(id, reply);
                 }

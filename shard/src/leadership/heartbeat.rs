@@ -10,12 +10,12 @@ use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::outbox::TurnOutbox;
 use crate::output::Output;
-use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerMessage};
+use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerMessage};
 use crate::peer_cores::CoreHealth;
 use crate::sink::Sink;
 use crate::status::Stats;
 use crate::table::ReplicaTable;
-use floe_raft::{Body, Message, Nanos, if_planted};
+use floe_raft::{Body, Message, Nanos};
 
 /// A core that has no replicas and only slow links sleeps this much longer than a heartbeat interval.
 const EMPTY_CORE_SLEEP_NS: Nanos = 100_000_000;
@@ -34,16 +34,11 @@ pub(crate) fn send_raft_message(
     match message.body {
         Body::Heartbeat { commit, read_round, stamp } => {
             let heartbeat =
-                out.sends.entry(peer).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
+                out.heartbeats.entry(peer).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
             heartbeat.groups.push(GroupBeat { shard, from, to, term, commit, read_round, stamp });
         }
-        Body::Quiesce { last } => {
-            let heartbeat =
-                out.sends.entry(peer).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
-            heartbeat.quiet.push(GroupQuiet { shard, from, to, term, last });
-        }
         Body::HeartbeatReply { read_round, stamp } => {
-            let batch = out.sends.entry(peer).or_default();
+            let batch = out.heartbeats.entry(peer).or_default();
             let reply = batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
             reply.groups.push(GroupBeatReply { shard, from, to, term, read_round, stamp });
         }
@@ -57,16 +52,11 @@ impl Leadership {
         let now = table.now();
         let config = &table.config().raft;
         let sleep_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_CORE_SLEEP_NS } else { 0 };
-        (self.heartbeat_at + sleep_ns)
-            .min(self.older.next_silence_at(&self.peers, config))
-            .min(self.pass_at(now, config))
+        (self.heartbeat_at + sleep_ns).min(self.pass_at(now, config))
     }
 
     /// Detects peers that have fallen silent, and queues the campaigns of replicas whose timers have expired.
     pub(crate) fn fire_timers(&mut self, table: &mut ReplicaTable) {
-        if table.now() >= self.older.next_silence_at(&self.peers, &table.config().raft) {
-            self.older.wake_led_from_silent_cores(&self.peers, table);
-        }
         if table.now() >= self.pass_at(table.now(), &table.config().raft) {
             self.pass(table);
         }
@@ -123,12 +113,11 @@ impl Leadership {
             self.set_wedged(true, table);
         }
         if !self.is_wedged {
-            self.older.on_interval();
             self.serve_lists(table, outbox);
         }
     }
 
-    /// Moves leaders to where they should be, by head starts, shedding and balancing. Called with each heartbeat.
+    /// Moves leaders to where they should be, by head starts and shedding. Called with each heartbeat.
     pub(crate) fn place_leaders(&mut self, table: &mut ReplicaTable) {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
@@ -136,16 +125,9 @@ impl Leadership {
         let may_shed = self.stall.is_none() && self.leading > 0;
         let shortage = if may_shed { self.health_sampler.lasting_shortage() } else { None };
         self.transfers.shed(shortage, &self.peers, table);
-        self.local_balancer.advance(
-            self.stall.is_some(),
-            &mut self.transfers,
-            &self.peers,
-            &self.supports,
-            table,
-        );
     }
 
-    /// Passes the pending heartbeats and responses for cores that take part in support to `send`.
+    /// Passes the pending heartbeats and responses to `send`.
     pub(crate) fn take_support(
         &mut self,
         table: &mut ReplicaTable,
@@ -162,11 +144,6 @@ impl Leadership {
         self.supports.take_messages(table.now(), !self.is_wedged, health, &table.config().raft, send);
     }
 
-    /// Adds the heartbeats for the cores of nodes without support to `out`.
-    pub(crate) fn post_older_heartbeats(&mut self, out: &mut Output) {
-        self.older.send_heartbeats(self.boot_epoch, &self.peers, out);
-    }
-
     /// Handles a peer's support message. The caller handles the releases in it.
     pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut ReplicaTable) {
         self.record_heard(peer, message.boot.epoch, table);
@@ -177,28 +154,16 @@ impl Leadership {
             self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
         }
         if let Some(heartbeat) = &message.heartbeat {
-            if self.peers.record_health(peer, heartbeat.health) {
-                self.local_balancer.on_change();
-            }
+            self.peers.record_health(peer, heartbeat.health);
             let allowed_ns = table.promise_allowed_ns();
             self.is_pass_due |= self.supports.on_heartbeat(now, sender, heartbeat, allowed_ns, config);
         }
     }
 
     /// Records a sign of life from a core of another node, with its boot epoch.
-    pub(crate) fn record_heard(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut ReplicaTable) {
+    pub(crate) fn record_heard(&mut self, core: CoreAddr, boot_epoch: u64, table: &ReplicaTable) {
         let before = self.peers.record_heard(core, boot_epoch, table.now());
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
-
-        // A restarted core no longer leads anything, so the followers that quiesced under it must wake up.
-        let mut has_restarted = is_new_boot && before.is_some();
-        if_planted!(Planted::LeaderRestartIgnored if has_restarted => has_restarted = false);
-        if has_restarted && let Some(before) = before {
-            self.older.wake_led_from(core, before.heard_at, table);
-        }
-        if is_new_boot {
-            self.local_balancer.on_peer_changed(table.now());
-        }
 
         // A core that has restarted, or is back after a silence, may have followers to catch up or votes to give.
         // Silence is normal on a slow link.
@@ -206,7 +171,6 @@ impl Leadership {
             .is_some_and(|before| table.now() >= self.peers.silent_at(before.heard_at, &table.config().raft));
         if is_new_boot || (was_silent && !self.supports.is_slow(core)) {
             self.is_pass_due = true;
-            self.older.wake_for(core, &self.peers, table);
         }
     }
 
@@ -218,16 +182,13 @@ impl Leadership {
     /// - This core has more replicas than one turn can step, for example after a restart.
     /// - The other core has announced a pause.
     /// - A large frame is arriving from the other core.
-    /// - The replica has just woken and called its leader, whose core may have thousands of groups awake.
     ///
     /// The election is not delayed if the leader's node has restarted, because it no longer leads.
     pub(super) fn extend_timer_if_alive(&self, slot: usize, table: &mut ReplicaTable) {
-        let has_many_active_replicas =
-            table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
+        let is_late = table.len() > table.limits().turn_replicas_max;
         let peers = &self.peers;
         let now = table.now();
         let (replica, config) = table.with_config(slot);
-        let is_late = has_many_active_replicas || replica.raft.has_called_leader();
         let leader_heard_at = if replica.raft.is_leader() { None } else { replica.raft.leader_heard_at() };
         let led_at = leader_heard_at.unwrap_or(Nanos::MAX);
         let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);

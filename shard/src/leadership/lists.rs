@@ -3,7 +3,7 @@
 //!
 //! - The *retry list* holds the groups in which something is waiting for the followers. Each of them sends Raft
 //!   heartbeats of its own, and only these leaders run CheckQuorum. The list is no longer than the number of
-//!   requests in flight, plus the groups that have a member on a node without support.
+//!   requests in flight.
 //! - The *settle list* holds the groups with a follower that is unconfirmed, is lagging, or has not responded to
 //!   the newest commit index. Nothing is waiting for that, so only some of them are served in each interval. A
 //!   group that was written again in the meantime goes to the back of the list, because its next append may make
@@ -73,7 +73,7 @@ impl LeaderLists {
 
 impl Leadership {
     /// Whether the replica is running and idle: it is on no list and has no timer.
-    pub(crate) fn is_quiet(&self, slot: usize, replica: &Replica) -> bool {
+    pub(crate) fn is_idle(&self, slot: usize, replica: &Replica) -> bool {
         let raft = &replica.raft;
         let is_listed = self.lists.retry.contains(slot) || self.lists.settle.contains(slot);
         let is_idle = if raft.is_leader() {
@@ -81,7 +81,7 @@ impl Leadership {
         } else {
             raft.is_supporting() && raft.leader().is_some()
         };
-        replica.is_participating() && (raft.is_quiet() || is_idle)
+        replica.is_participating() && is_idle
     }
 
     /// The leaders that timers and heartbeats have found idle since the last call.
@@ -95,14 +95,14 @@ impl Leadership {
     pub(crate) fn update_lists(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
         let now = table.now();
         let replica = &mut table[slot];
-        if !is_active_leader(replica) {
+        if !replica.is_leading() {
             return false;
         }
         if slot >= self.lists.flags.len() {
             self.lists.flags.resize(slot + 1, ListFlags::default());
         }
 
-        let needs_retry = self.needs_retry(replica);
+        let needs_retry = needs_retry(replica);
         let needed_retry = std::mem::replace(&mut self.lists.flags[slot].needs_retry, needs_retry);
         if needs_retry {
             self.lists.retry.push(slot);
@@ -156,7 +156,7 @@ impl Leadership {
                 || self.lists.flags[slot].needs_retry
             {
                 self.lists.settle.push(slot);
-            } else if is_active_leader(&table[slot]) {
+            } else if table[slot].is_leading() {
                 self.settle(slot, table, outbox);
             }
         }
@@ -169,10 +169,7 @@ impl Leadership {
     fn retry(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let replica = &table[slot];
-        if !is_active_leader(replica)
-            || !self.needs_retry(replica)
-            || self.older.maybe_quiesce(slot, &self.peers, table)
-        {
+        if !replica.is_leading() || !needs_retry(replica) {
             self.lists.flags[slot].needs_retry = false;
             return self.update_lists_in_tick(slot, table);
         }
@@ -207,10 +204,6 @@ impl Leadership {
         if table[slot].needs_turn() { table.touch_raft(slot) } else { self.update_lists_in_tick(slot, table) }
     }
 
-    fn needs_retry(&self, replica: &Replica) -> bool {
-        replica.raft.is_waiting() || replica.has_work_in_progress() || self.older.has_member_of(replica)
-    }
-
     /// Whether the leader belongs on the settle list. A follower on a core that does not respond is ignored,
     /// because the pass that runs when that core returns lists the group again.
     fn needs_settling(&self, replica: &Replica) -> bool {
@@ -219,8 +212,8 @@ impl Leadership {
     }
 }
 
-fn is_active_leader(replica: &Replica) -> bool {
-    replica.is_leading() && !replica.raft.is_quiet()
+fn needs_retry(replica: &Replica) -> bool {
+    replica.raft.is_waiting() || replica.has_work_in_progress()
 }
 
 #[cfg(test)]

@@ -27,7 +27,6 @@ impl Leadership {
     /// Ends the supports that have expired, and then visits all replicas. O(shards of this core).
     pub(super) fn pass(&mut self, table: &mut ReplicaTable) {
         self.is_pass_due = false;
-        self.local_balancer.on_change();
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
 
         for slot in 0..table.slot_count() {
@@ -88,7 +87,6 @@ impl Leadership {
 
     /// Handles an applied membership change: a leader releases the removed replicas.
     pub(crate) fn on_members_changed(&mut self, replica: &Replica) {
-        self.local_balancer.on_change();
         if replica.leads {
             if_planted!(Bug::RemovedNotReleased => return);
             for removed in &replica.work.removal_notices {

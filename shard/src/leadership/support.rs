@@ -62,8 +62,7 @@ const SLOW_INTERVAL_NS: Nanos = 1_000_000_000;
 /// The longest pause that a peer may announce.
 const PAUSE_NS_MAX: Nanos = 3_000_000_000;
 
-/// Identifies one run of a node's process, as reported by one of its cores. Its archived layout is part of protocol
-/// 6.
+/// Identifies one run of a node's process, as reported by one of its cores. Its archived layout is on the wire.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
     /// The node's boot epoch, which rises with each start.
@@ -90,7 +89,7 @@ pub struct Heartbeat {
     pub sent_at: Nanos,
     /// Whether the sender asks for support.
     pub asks: bool,
-    /// Whether the sender shares no Raft group with the receiver. Nodes up to protocol 6 never set this.
+    /// Whether the sender shares no Raft group with the receiver.
     pub shares_nothing: bool,
     /// How well the sender can do a leader's work.
     pub health: CoreHealth,
@@ -100,7 +99,7 @@ pub struct Heartbeat {
     pub releases: Vec<Release>,
 }
 
-/// The response to a [`Heartbeat`]. Its archived layout is part of protocol 6.
+/// The response to a [`Heartbeat`]. Its archived layout is on the wire.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatAnswer {
     /// The boot that sent the heartbeat.
@@ -163,7 +162,7 @@ struct IncomingSupport {
     support: Arc<Support>,
 }
 
-/// The state for one peer core that takes part in support.
+/// The state for one peer core.
 #[derive(Default)]
 struct PeerLink {
     is_connected: bool,

@@ -16,7 +16,7 @@ use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of concurrent leadership transfers.
 const IN_FLIGHT_MAX: usize = 64;
@@ -30,9 +30,6 @@ const SHED_INTERVAL_NS: Nanos = 2_000_000_000;
 pub(crate) struct LeaderTransfers {
     /// The slots with a transfer in progress, each with its number of attempts.
     in_flight: BTreeMap<usize, u8>,
-    /// The slots whose last transfer failed. `LocalLeaderBalancer` skips them for a while, because each attempt makes
-    /// writers wait.
-    pub(crate) failed: BTreeSet<usize>,
     /// The leaders that the placement driver prefers. Each is tried once.
     pub(crate) preferred: BTreeMap<ShardId, NodeId>,
     /// The slots that are queued because of a shutdown or a shortage, each with its number of attempts.
@@ -47,10 +44,6 @@ pub(crate) struct LeaderTransfers {
 }
 
 impl LeaderTransfers {
-    pub(crate) fn is_shedding_all(&self) -> bool {
-        self.is_leaving || self.shortage.is_some()
-    }
-
     pub(crate) fn has_room(&self) -> bool {
         self.in_flight.len() < IN_FLIGHT_MAX
     }
@@ -117,9 +110,7 @@ impl LeaderTransfers {
             // Raft abandons a transfer after an election timeout, and the replica then simply remains the leader.
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
             let is_shedding_all = self.is_leaving || self.shortage.is_some();
-            if failed && !is_shedding_all {
-                self.failed.insert(slot);
-            } else if failed && *attempts < ATTEMPTS_MAX {
+            if failed && is_shedding_all && *attempts < ATTEMPTS_MAX {
                 self.waiting.push_back((slot, *attempts));
             }
             // A transfer counts as in progress until the new leader is known, because no request can be redirected

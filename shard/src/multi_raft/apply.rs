@@ -9,7 +9,8 @@
 //! room. If not, the replica waits. This holds equally for a leader, a follower that catches up, and a replay.
 
 use super::MultiRaft;
-use crate::outbox::{Event, TurnOutbox, Waiter};
+use crate::outbox::{TurnOutbox, Waiter};
+use crate::output::Event;
 use crate::output::Output;
 use crate::ownership::OwnershipEntry;
 use crate::replica::{ApplyWait, Replica};
@@ -65,7 +66,6 @@ impl MultiRaft {
             replica.shard,
             replica.applied
         );
-        let mut has_written = false;
         let mut prefetched_to = replica.applied.index;
         let membership_epoch_before = replica.descriptor.epoch.membership;
         let mut blocks_read = replica.machine.internals().blocks_read();
@@ -132,19 +132,18 @@ impl MultiRaft {
             }
             outbox.stats.applied += 1;
             self.turn.applied_bytes += size;
-            has_written |= kind != EntryKind::Noop;
             replica.settle_proposals(&applied, outbox, out);
         }
 
         if must_yield && replica.applied.index < replica.apply_to {
             table.enqueue(slot);
         }
-        self.after_applying(slot, has_written, membership_epoch_before);
+        self.after_applying(slot, membership_epoch_before);
     }
 
     /// The bookkeeping after a replica has applied entries.
     #[inline]
-    fn after_applying(&mut self, slot: usize, has_written: bool, membership_epoch_before: u64) {
+    fn after_applying(&mut self, slot: usize, membership_epoch_before: u64) {
         let Self { table, leadership, .. } = self;
         let replica = &mut table[slot];
         replica.raft.applied(replica.applied.index);
@@ -159,9 +158,6 @@ impl MultiRaft {
         replica.published_by = Nanos::MAX;
         if replica.leads {
             self.turn.unpublished_shards.push(replica.shard);
-        }
-        if has_written && replica.leads {
-            leadership.record_use(slot, true, table);
         }
 
         if table[slot].descriptor.epoch.membership != membership_epoch_before {

@@ -11,7 +11,7 @@ use crate::placement;
 use crate::request::RequestId;
 use crate::shard_move::Move;
 use crate::snapshot::rebase_bytes;
-use crate::split::{self, SplitEvent, SplitLimits};
+use crate::split::{self, SplitLimits};
 use crate::split_entry::Split;
 use crate::split_state::SplitOrder;
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
@@ -187,14 +187,6 @@ impl MultiRaft {
 
     // --- leadership
 
-    /// Like [`MultiRaft::peer_up`], for a core that speaks the support protocol. The caller must carry the
-    /// protocol's messages with [`MultiRaft::take_support`] and [`MultiRaft::receive_support`].
-    #[doc(hidden)]
-    pub fn supporting_peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
-        self.peer_up(now, peer.node, cores);
-        self.leadership.on_supporting_peer_up(self.table.now(), peer);
-    }
-
     /// Passes the pending support heartbeats and their responses to `send`. Call it after [`MultiRaft::collect`],
     /// once the turn's views are published.
     #[doc(hidden)]
@@ -209,15 +201,6 @@ impl MultiRaft {
         self.leadership.peers.record_arriving(core, now);
     }
 
-    /// Reports that other threads have read the shard under its lease, without going through this core. If the
-    /// shard has a member on a node that was connected with [`MultiRaft::peer_up`], this keeps the group from
-    /// quiescing, like any other read.
-    pub fn note_read(&mut self, shard: ShardId) {
-        if let Some(slot) = self.table.running(shard) {
-            self.leadership.record_use(slot, false, &self.table);
-        }
-    }
-
     /// Starts transferring all leaderships to other nodes, because this node is about to stop.
     /// [`MultiRaft::has_retired`] reports when nothing more can be transferred.
     pub fn retire(&mut self, now: Nanos) {
@@ -225,11 +208,10 @@ impl MultiRaft {
         self.leadership.transfers.retire(&self.table);
     }
 
-    /// Turns off local leader balancing, because a placement driver chooses the leaders from now on. Each of these
-    /// shards is transferred to the given node, provided that writers will not have to wait for it.
+    /// Transfers each of these shards to the node that the placement driver prefers, provided that writers will not have
+    /// to wait for it.
     #[doc(hidden)]
     pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
-        self.leadership.local_balancer.is_off = true;
         self.leadership.transfers.preferred.extend(preferred);
     }
 
@@ -305,10 +287,9 @@ impl MultiRaft {
         self.leadership.leading()
     }
 
-    /// The number of quiescent replicas, which are on no work list and have no timer. It takes O(shards of this
-    /// core).
-    pub fn quiet_replicas(&self) -> usize {
-        self.table.range(..).filter(|&(slot, replica)| self.leadership.is_quiet(slot, replica)).count()
+    /// The number of idle replicas, which are on no work list and have no timer. It takes O(shards of this core).
+    pub fn idle_replicas(&self) -> usize {
+        self.table.range(..).filter(|&(slot, replica)| self.leadership.is_idle(slot, replica)).count()
     }
 
     // --- snapshots
@@ -329,12 +310,6 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn has_waiting_change(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.work.requested_change.is_some())
-    }
-
-    /// The last shard whose snapshot did not fit on the disk since the previous call, and the snapshot's size.
-    #[doc(hidden)]
-    pub fn take_out_of_room(&mut self) -> Option<(ShardId, u64)> {
-        self.outbox.out_of_room.take()
     }
 
     /// The total size of the in-memory Raft logs of this core, in bytes.
@@ -425,11 +400,6 @@ impl MultiRaft {
 
     // --- splits
 
-    /// Returns the split events since the last call. Call it after each [`MultiRaft::collect`].
-    pub fn take_split_events(&mut self) -> Vec<SplitEvent> {
-        self.splits.take_events()
-    }
-
     /// Orders the local replica to propose a split as soon as it can.
     ///
     /// This does nothing if the replica is not the leader, so repeat the order until the range epoch has increased.
@@ -495,23 +465,12 @@ impl MultiRaft {
         }
     }
 
-    /// Returns the oversized shards whose rows could not be read since the last call, each with the error. The
-    /// search for a split key is retried in the next window.
-    pub fn take_split_failures(&mut self) -> impl Iterator<Item = (ShardId, String)> + use<> {
-        self.splits.finder.take_failures().into_iter()
-    }
-
     // --- placement
 
     /// Restores a tombstone from before a restart: the shard's replicas with ids below `lowest` were destroyed
     /// here, and must never be created again.
     pub fn forbid(&mut self, shard: ShardId, lowest: u64) {
         self.placement.forbid(shard, lowest);
-    }
-
-    /// Returns the shards whose local replicas were destroyed since the last call.
-    pub fn take_destroyed(&mut self) -> impl Iterator<Item = ShardId> + use<> {
-        self.placement.take_destroyed().into_iter()
     }
 
     /// Orders the local replica to carry out a move for as long as it leads. This does nothing if the replica is

@@ -9,22 +9,15 @@ use super::MultiRaft;
 use crate::activity::ActivityKind;
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::support::{Release, SupportMessage};
-use crate::outbox::Event;
+use crate::output::Event;
 use crate::output::{Fault, RefusedMessage};
-use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use crate::peer::{Beat, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
 
 impl MultiRaft {
-    /// Processes everything that one core of another node sent in one turn. Forwarded requests and their answers
-    /// are ignored, because the caller handles those.
-    pub fn receive(&mut self, now: Nanos, sender: CoreAddr, mut batch: PeerBatch) {
-        self.receive_in_place(now, sender, &mut batch);
-    }
-
-    /// Like [`MultiRaft::receive`], but leaves the batch's vectors to the caller for reuse. Their contents are
-    /// unspecified afterwards.
-    #[doc(hidden)]
-    pub fn receive_in_place(&mut self, now: Nanos, sender: CoreAddr, batch: &mut PeerBatch) {
+    /// Processes everything that one core of another node sent in one turn. The caller can reuse the batch's vectors,
+    /// whose contents are unspecified afterwards.
+    pub fn receive(&mut self, now: Nanos, sender: CoreAddr, batch: &mut PeerBatch) {
         self.advance_clock(now);
 
         if let Some(heartbeat) = batch.beat.take() {
@@ -62,19 +55,13 @@ impl MultiRaft {
     }
 
     /// Expands a coalesced heartbeat into one Raft message per group.
-    fn receive_heartbeats(&mut self, sender: CoreAddr, Beat { boot_epoch, groups, quiet }: Beat) {
-        self.leadership.record_heard(sender, boot_epoch, &mut self.table);
+    fn receive_heartbeats(&mut self, sender: CoreAddr, Beat { boot_epoch, groups }: Beat) {
+        self.leadership.record_heard(sender, boot_epoch, &self.table);
         for (at, &GroupBeat { shard, from, to, term, commit, read_round, stamp }) in groups.iter().enumerate()
         {
             self.table.prefetch(at == 0, false, |ahead| Some(groups.get(at + ahead)?.shard));
             let body = Body::Heartbeat { commit, read_round, stamp };
             self.step(sender, shard, &mut Message { from, to, term, body });
-        }
-        for GroupQuiet { shard, from, to, term, last } in quiet {
-            self.step(sender, shard, &mut Message { from, to, term, body: Body::Quiesce { last } });
-            if let Some(slot) = self.table.running(shard) {
-                self.leadership.on_quiesce(slot, sender, boot_epoch, &mut self.table);
-            }
         }
     }
 
@@ -94,7 +81,6 @@ impl MultiRaft {
                     self.on_placement(sender, from, to, (**descriptor).clone());
                 }
             }
-            PeerMessage::Request { .. } | PeerMessage::Answer { .. } => {}
         }
     }
 
@@ -154,7 +140,6 @@ impl MultiRaft {
             if from != replica.id {
                 replica.routes.learn(from, peer, &replica.descriptor);
             }
-            self.leadership.wake_by(slot, from, &mut self.table);
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
                 self.leadership.elections.on_settled(slot);
             }

@@ -10,10 +10,10 @@ use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::yield_to_first_voter;
 use crate::machine::{MemoryStore, StateMachine};
-use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
+use crate::record::ShardState;
 use crate::replica::{FOUNDED_AT, OnDurable};
-use crate::split::Half;
+use crate::split_event::Half;
 use crate::split_state::SavedState;
 use crate::system_state::Results;
 use bytes::Bytes;
@@ -231,12 +231,6 @@ impl MultiRaft {
             return;
         };
 
-        if self.table[slot].raft.is_leader() {
-            // The sender knows no leader. If it is a learner, it will never campaign, so nothing else would wake a
-            // quiescent leader.
-            self.leadership.wake_by(slot, from, &mut self.table);
-        }
-
         // The sender's descriptor is out of date, so it may not know that it was removed.
         if descriptor.epoch.membership < self.table[slot].descriptor.epoch.membership {
             return self.table[slot].notify_if_removed(peer, from, &mut self.outbox);
@@ -277,7 +271,6 @@ impl MultiRaft {
         let replica = &self.table[slot];
         self.outbox.report(replica.shard, replica.raft.term(), ActivityKind::Removed { reason });
         self.placement.on_leaving(slot);
-        self.leadership.older.on_awake(slot);
         self.snapshots.on_leaving(slot, &mut self.table, &mut self.outbox);
         self.table[slot].begin_leave();
         let now = self.table.now();
@@ -289,7 +282,8 @@ impl MultiRaft {
     /// Deletes the replica's data and frees its slot, now that the tombstone is durable.
     pub(super) fn finish_leave(&mut self, slot: usize) {
         let replica = &mut self.table[slot];
-        self.placement.on_destroyed(replica.shard, replica.id);
+        self.placement.forbid(replica.shard, replica.id.get() + 1);
+        self.outbox.events.push(crate::output::Event::Destroyed(replica.shard));
         self.splits.on_progress(replica.shard, Index::MAX);
         let generation = std::mem::take(&mut replica.base.generation);
         if generation > 0 {

@@ -105,7 +105,7 @@ impl FastPath {
 
 #[doc(hidden)]
 impl MultiRaft {
-    /// Turns the fast path on. From then on, turns must use [`MultiRaft::collect_into`] with a sink that numbers its
+    /// Turns the fast path on. From then on, turns must use [`MultiRaft::collect`] with a sink that numbers its
     /// frames, and the caller must report [`MultiRaft::frames_persisted`].
     pub fn enable_fast_path(&mut self) {
         self.fast_path.is_enabled = true;
@@ -126,7 +126,7 @@ impl MultiRaft {
     }
 
     /// Handles messages from `peer`, and steps their steady replicas right away. The next call of
-    /// [`MultiRaft::collect_into`] must get the same `out` and `sink`.
+    /// [`MultiRaft::collect`] must get the same `out` and `sink`.
     pub fn receive_messages(
         &mut self,
         now: Nanos,
@@ -252,7 +252,6 @@ impl MultiRaft {
         let replica = &self.table[slot];
         self.table[slot].is_steady = self.fast_path.is_enabled
             && replica.raft.leader().is_some()
-            && !replica.raft.is_quiet()
             && !self.table.queue().contains(slot)
             && !self.splits.is_new_child(replica.shard);
     }

@@ -310,7 +310,6 @@ impl MultiRaft {
         replica.check_read(&read).map_err(Answer::Refused)?;
         self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Refused)?;
         self.table[slot].work.reads.push(read);
-        self.leadership.wake_by(slot, self.table[slot].id, &mut self.table);
         Ok(())
     }
 

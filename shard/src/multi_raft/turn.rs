@@ -18,9 +18,9 @@ use super::MultiRaft;
 use super::replicas::NO_LONGER_A_MEMBER;
 use crate::ids::ShardId;
 use crate::leadership::send_raft_message;
-use crate::outbox::Event;
-use crate::output::{LogWrite, Output, PersistToken};
+use crate::output::{Output, PersistToken};
 use crate::peer::PeerMessage;
+use crate::record::Record;
 use crate::replica::Lifecycle;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
@@ -60,10 +60,11 @@ impl TurnState {
 }
 
 impl MultiRaft {
-    /// Like [`MultiRaft::collect`], but without cloning any entry. Log records and messages go to `sink`.
-    /// [`Output::writes`] stays empty, and [`Output::sends`] gets only heartbeats and their responses.
-    #[doc(hidden)]
-    pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
+    /// Runs one turn: steps each replica that has work at most once. Log records and messages go to `sink`, and
+    /// everything else is appended to `out`.
+    ///
+    /// The work per turn is limited, so call this again while [`MultiRaft::has_work`] is true.
+    pub fn collect(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
         self.record_published();
         self.leadership.advance_transfers(&mut self.table);
@@ -91,31 +92,9 @@ impl MultiRaft {
         self.outbox.deferring_shards.on_turn_ended(self.outbox.stats.proposals);
 
         self.snapshots.log_budget.update_levels(&mut self.table);
-        self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);
-        self.leadership.post_older_heartbeats(out);
+        self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox);
+        self.splits.move_events_to(out);
         self.outbox.move_to(out, sink);
-    }
-
-    /// Returns the events since the last call. Call it after [`MultiRaft::collect`], once the turn's views are
-    /// published.
-    #[doc(hidden)]
-    pub fn take_events(&mut self) -> Vec<Event> {
-        for event in &self.outbox.events {
-            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
-                self.outbox.callers.close(*id);
-            }
-        }
-        if !self.outbox.activities.is_empty() {
-            let activities = std::mem::take(&mut self.outbox.activities);
-            let events = activities.into_iter().map(|activity| Event::Activity(Box::new(activity)));
-            self.outbox.events.extend(events);
-        }
-        std::mem::take(&mut self.outbox.events)
-    }
-
-    /// Drops the reports for the log output. A caller of the released API never takes them, so they would pile up.
-    pub(crate) fn discard_activities(&mut self) {
-        self.outbox.activities = Vec::new();
     }
 
     /// Whether a call to [`MultiRaft::collect`] has anything to do.
@@ -204,9 +183,6 @@ impl MultiRaft {
             return self.leadership.record_progress(slot, &mut self.table);
         }
 
-        if !self.table[slot].raft.is_quiet() {
-            self.leadership.older.on_awake(slot);
-        }
         self.release_applied(slot);
         let now = self.table.now();
         let (replica, config) = self.table.with_config(slot);
@@ -244,7 +220,6 @@ impl MultiRaft {
         let written = self.take_ready(slot, ready, out, sink);
         let replica = &mut self.table[slot];
         if let Some(leadership) = ready.leadership {
-            self.leadership.local_balancer.on_change();
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
             replica.on_leader_changed(leadership, &mut self.outbox, out);
         }
@@ -253,22 +228,10 @@ impl MultiRaft {
         self.send(slot, ready, out, sink);
         self.apply(slot, ready.committed.clone(), out);
 
-        if !ready.reads.is_empty() && self.table[slot].leads {
-            self.leadership.record_use(slot, false, &self.table);
-        }
         self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
 
         for &follower in &ready.snapshots_needed {
-            // Manifests were introduced in the same protocol version as support.
-            let core = self.table[slot].routes.to(follower);
-            let accepts_manifest = core.is_some_and(|core| self.leadership.supports().given(core).is_some());
-            self.snapshots.begin_transfer(
-                slot,
-                follower,
-                accepts_manifest,
-                &mut self.table,
-                &mut self.outbox,
-            );
+            self.snapshots.begin_transfer(slot, follower, &mut self.table, &mut self.outbox);
         }
     }
 
@@ -346,7 +309,7 @@ impl MultiRaft {
         let may_propose_held = !replica.work.held.is_empty() && !replica.is_holding_commands();
         let has_more_work =
             replica.raft.has_ready() || may_propose_held || !replica.work.own_records.is_empty();
-        if replica.raft.is_quiet() || replica.raft.is_at_rest() {
+        if replica.raft.is_at_rest() {
             replica.shrink();
         }
         if has_more_work {
@@ -418,7 +381,7 @@ impl MultiRaft {
         let shard = self.table[slot].shard;
         let replica = self.table[slot].id;
         if let Some(state) = ready.hard_state {
-            sink.write(LogWrite::HardState { shard, replica, state });
+            sink.write(Record::HardState { shard, replica, state });
         }
         if !written.is_empty() {
             self.write_entries(slot, written, sink);

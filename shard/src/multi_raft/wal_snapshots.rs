@@ -9,7 +9,7 @@ use floe_raft::ReplicaId;
 
 #[doc(hidden)]
 impl MultiRaft {
-    /// Allows snapshots of up to `bytes_max` in the WAL. Turns must then use [`MultiRaft::collect_into`].
+    /// Allows snapshots of up to `bytes_max` in the WAL. Turns must then use [`MultiRaft::collect`].
     pub fn allow_wal_snapshots(&mut self, bytes_max: usize) {
         self.snapshots.schedule.wal_snapshot_bytes_max = bytes_max;
     }

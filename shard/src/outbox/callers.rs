@@ -1,7 +1,6 @@
 //! Accounting for requests that have not been answered yet.
 
 use crate::config::MemoryLimits;
-use crate::output::Output;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use std::collections::BTreeSet;
 
@@ -55,9 +54,9 @@ impl Callers {
         }
     }
 
-    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer, out: &mut Output) {
+    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer, answers: &mut Vec<(RequestId, Answer)>) {
         if self.wants(id) {
-            out.answers.push((id, answer));
+            answers.push((id, answer));
         }
         self.close(id);
     }

@@ -9,8 +9,8 @@ use crate::request::RequestId;
 #[derive(Clone, Copy)]
 pub(crate) struct Requester {
     pub(crate) id: RequestId,
-    /// The request is in the format of release 0.3, and expects a single page without an age.
-    pub(crate) is_legacy: bool,
+    /// The request is a `Read`, and expects a single page without an age.
+    pub(crate) is_single: bool,
 }
 
 /// A read that has its optimistic lock, and whose rows a background job is fetching.

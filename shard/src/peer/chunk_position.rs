@@ -1,4 +1,4 @@
-//! Encodes a [`ChunkPosition`] in the `offset` field of the released pull and chunk messages. The high bits number the
+//! Encodes a [`ChunkPosition`] in the `offset` field of the pull and chunk messages. The high bits number the
 //! manifest's files from 1, and 0 means the snapshot itself.
 
 use crate::machine::FilePosition;

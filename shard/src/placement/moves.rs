@@ -32,11 +32,9 @@ use floe_raft::if_planted;
 /// Gives the order to the shard's replica, if that is the leader and the move is not over.
 pub(crate) fn order_move(order: Move, table: &mut ReplicaTable) {
     let Some(slot) = table.running(order.shard) else { return };
-    let now = table.now();
     let replica = &mut table[slot];
     if replica.raft.is_leader() && !order.is_over(&replica.descriptor) {
         replica.work.current_move = Some(order);
-        replica.raft.wake(now, now);
         table.watch(slot);
         table.touch(slot);
     }

@@ -41,8 +41,7 @@ impl Replica {
         let raft = &self.raft;
         // Raft forgets a silent leader only when it campaigns, which a learner never does.
         let is_long_ago = |at| now.saturating_sub(at) > LATE_MAX * config.election_timeout_max_ns;
-        let is_leader_silent =
-            !raft.is_quiet() && !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
+        let is_leader_silent = !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
 
         let newcomer = self.work.current_move.and_then(|order| self.descriptor.replica_on(order.to?));
         let percent =

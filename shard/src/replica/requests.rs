@@ -191,7 +191,7 @@ impl Replica {
             if self.work.participant.has_leader_locks() {
                 self.work.participant.on_answered(id, &answer);
             }
-            outbox.callers.answer(id, answer, out);
+            outbox.callers.answer(id, answer, &mut out.answers);
         }
     }
 
@@ -201,7 +201,7 @@ impl Replica {
     /// have been overwritten, just as after an applied entry.
     pub(crate) fn skip_proposals(&mut self, outbox: &mut TurnOutbox, out: &mut Output) {
         while let Some(id) = self.proposals.skip(self.applied.index) {
-            outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
+            outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), &mut out.answers);
         }
         self.settle_proposals(&ApplyOutcome::Nothing, outbox, out);
         self.work.participant.on_restored();
@@ -233,7 +233,7 @@ impl Replica {
     /// An upper bound on the staleness of the applied state, or `None` if it is unknown.
     pub(crate) fn age_ns(&self, now: Nanos) -> Option<Nanos> {
         // While the lease is valid, no other leader can acknowledge a write. This is computed from `now`, because
-        // the clock of a quiescent replica may be behind.
+        // the clock of an idle replica may be behind.
         let leased_to = self.raft.lease().map_or(0, |lease| lease.until.min(now));
         let fresh_at = leased_to.max(self.raft.fresh_at());
         (fresh_at > 0).then(|| now.saturating_sub(fresh_at))
@@ -376,9 +376,13 @@ impl Replica {
             if !outbox.callers.wants(id) {
                 outbox.callers.close(id);
             } else if !may_serve {
-                outbox.callers.answer(id, Answer::Refused(self.read_refusal(read.consistency, now)), out);
+                outbox.callers.answer(
+                    id,
+                    Answer::Refused(self.read_refusal(read.consistency, now)),
+                    &mut out.answers,
+                );
             } else if let Some(answer) = self.serve(now, read, outbox) {
-                outbox.callers.answer(id, answer, out);
+                outbox.callers.answer(id, answer, &mut out.answers);
             }
         }
     }
@@ -452,7 +456,7 @@ impl Replica {
             } else {
                 Answer::Refused(self.descriptor.not_leader(new.leader))
             };
-            outbox.callers.answer(id, answer, out);
+            outbox.callers.answer(id, answer, &mut out.answers);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! Invariants:
 //!
 //! - `base.flushed <= applied`, by index.
-//! - The in-memory Raft log begins at or before `base.flushed`, so that a [`crate::LogWrite::Reset`] can be built
+//! - The in-memory Raft log begins at or before `base.flushed`, so that a [`crate::Record::ShardReset`] can be built
 //!   from it. For a busy shard this holds only right after a snapshot (see `snapshot/log_truncation.rs`).
 //! - The machine holds the state at `applied`, unless the replica is [`Lifecycle::Broken`] or its state is lost
 //!   (see `repair.rs`).
@@ -23,9 +23,10 @@ use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{CommandResult, StateMachine};
 use crate::outbox::TurnOutbox;
-use crate::output::{LogWrite, Output, PersistToken, ShardState};
+use crate::output::{Output, PersistToken};
 use crate::ownership::OWNERSHIP_VERSION;
 use crate::peer_cores::{Peers, Routes};
+use crate::record::{Record, ShardState};
 use crate::replica_context::ApplyOutcome;
 use crate::request::{Answer, BusyReason, Refusal, Versioned};
 use crate::session_table::Expiry;
@@ -235,7 +236,7 @@ impl Replica {
         self.work.splitting = None;
         if_planted!(Planted::FilesGoneBeforeTombstone => self.machine.destroy());
         self.work.own_records.clear();
-        let record = LogWrite::Tombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
+        let record = Record::ShardTombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
         self.write_own(record, Some(OnDurable::Leave));
     }
 
@@ -363,7 +364,7 @@ impl Replica {
     }
 
     /// Queues one of this crate's own WAL records for the next turn. `on_durable` runs once it is durable.
-    pub(crate) fn write_own(&mut self, record: LogWrite, on_durable: Option<OnDurable>) {
+    pub(crate) fn write_own(&mut self, record: Record, on_durable: Option<OnDurable>) {
         self.queue_record(OwnRecord::Plain(record), on_durable);
     }
 
@@ -381,7 +382,7 @@ impl Replica {
         let state = Box::new(self.state());
         let record = match self.work.wal_snapshot.clone() {
             Some(snapshot) => OwnRecord::WithSnapshot(state, snapshot),
-            None => OwnRecord::Plain(LogWrite::Reset(state)),
+            None => OwnRecord::Plain(Record::ShardReset(state)),
         };
         self.queue_record(record, on_durable);
     }
@@ -393,7 +394,9 @@ impl Replica {
             for record in self.work.own_records.drain(..) {
                 match record {
                     OwnRecord::Plain(record) => sink.write(record),
-                    OwnRecord::WithSnapshot(state, snapshot) => sink.write_with_snapshot(state, snapshot),
+                    OwnRecord::WithSnapshot(state, snapshot) => {
+                        sink.write(Record::SnapshotReset(state, snapshot))
+                    }
                 }
             }
             if let Some(&(write, _)) = self.work.own_writes.back() {

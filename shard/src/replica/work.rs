@@ -10,7 +10,7 @@ use super::state::OnDurable;
 use crate::changes::ParkedPolls;
 use crate::impairment::Impairment;
 use crate::merge::Merge;
-use crate::output::{LogWrite, ShardState};
+use crate::record::{Record, ShardState};
 use crate::request::RequestId;
 use crate::shard_move::Move;
 use crate::snapshot_state::Outgoing;
@@ -66,8 +66,8 @@ pub(crate) struct PendingWork {
 
 /// A WAL record that comes from this crate and not from Raft.
 pub(crate) enum OwnRecord {
-    Plain(LogWrite),
-    /// A [`LogWrite::Reset`] that contains its snapshot.
+    Plain(Record),
+    /// A [`Record::ShardReset`] that contains its snapshot.
     WithSnapshot(Box<ShardState>, Bytes),
 }
 

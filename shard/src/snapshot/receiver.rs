@@ -11,8 +11,9 @@ use super::with_outgoing;
 use crate::activity::ActivityKind;
 use crate::machine::JobDone;
 use crate::outbox::{TurnOutbox, Waiter};
-use crate::output::{DumpSave, LogWrite};
+use crate::output::DumpSave;
 use crate::peer::{ChunkPosition, PeerMessage};
+use crate::record::Record;
 use crate::replica::Replica;
 use crate::snapshot_state::{ChunkId, Download, DownloadEnd, IncomingState, Offer, Received};
 use crate::table::ReplicaTable;
@@ -206,7 +207,7 @@ impl SnapshotReceiver {
         write: WriteId,
         SnapshotInstall { mark, keep_suffix, .. }: SnapshotInstall,
         outbox: &mut TurnOutbox,
-    ) -> Option<LogWrite> {
+    ) -> Option<Record> {
         let shard = replica.shard;
         let id = replica.id;
         let incoming = replica.incoming.0.take().map(|boxed| *boxed);
@@ -231,7 +232,7 @@ impl SnapshotReceiver {
         replica.on_restored(mark, system, head.descriptor);
         let state = IncomingState::Installing { generation, write, len, descriptor: descriptor.clone() };
         replica.incoming.0 = Some(Box::new((offer, state)));
-        Some(LogWrite::SnapshotInstall { shard, replica: id, mark, generation, descriptor, keep_suffix })
+        Some(Record::SnapshotInstall { shard, replica: id, mark, generation, descriptor, keep_suffix })
     }
 
     /// Aborts the transfer if the leader has been silent. If this side is the busy one, it sends the leader a

@@ -14,7 +14,7 @@
 use super::schedule::{RETRY_AFTER_NS, SnapshotSchedule};
 use super::sender::{self, with_outgoing};
 use crate::outbox::TurnOutbox;
-use crate::output::LogWrite;
+use crate::record::Record;
 use crate::replica::{OnDurable, Replica};
 use crate::snapshot_state::{Outgoing, SavingSnapshot, Sendable, SnapshotKind, Transfer};
 use crate::table::ReplicaTable;
@@ -120,7 +120,7 @@ fn make_base(replica: &mut Replica, saving: SavingSnapshot, saved: SavedSnapshot
         // A split child has no record in the WAL yet, so it needs a complete one.
         SavedSnapshot::File(_) if is_first => replica.write_reset(on_durable),
         SavedSnapshot::File(_) => {
-            let record = LogWrite::TruncatePrefix {
+            let record = Record::TruncatePrefix {
                 shard: replica.shard,
                 replica: replica.id,
                 flushed: mark,

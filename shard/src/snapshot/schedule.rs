@@ -34,7 +34,7 @@ use crate::config::ShardConfig;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead, Export};
 use crate::outbox::TurnOutbox;
-use crate::output::{DumpSave, Output};
+use crate::output::DumpSave;
 use crate::replica::Replica;
 use crate::snapshot_file::SnapshotFile;
 use crate::snapshot_state::{Manifest, SavingSnapshot, SnapshotKind, Transfer};
@@ -331,7 +331,7 @@ impl SnapshotSchedule {
     }
 
     /// Starts as many queued snapshots as the limits allow. It is called in every turn.
-    pub(crate) fn start_due(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox, out: &mut Output) {
+    pub(crate) fn start_due(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         while let Some((slot, is_for_follower)) = self.pop_due(table) {
             let is_wanted = if is_for_follower {
                 self.sending.retain(|&other| other != slot && table[other].work.outgoing.is_sending());
@@ -355,7 +355,7 @@ impl SnapshotSchedule {
                 && is_wanted
                 && let Some(save) = self.start(now, replica, is_for_follower, outbox)
             {
-                out.dump_saves.push(save);
+                outbox.save_snapshot(save);
             } else if !table[slot].save.is_queued_for_follower {
                 // No other snapshot is coming for the followers that wait.
                 sender::fail(slot, Transfer::is_waiting, "no snapshot can be taken right now", table, outbox);
@@ -400,7 +400,7 @@ impl SnapshotSchedule {
         } else {
             SnapshotKind::WholeState
         };
-        let may_export = replica.work.outgoing.may_export() && replica.work.splitting.is_none();
+        let may_export = replica.work.splitting.is_none();
         let export = if kind == SnapshotKind::ForFollower && may_export {
             replica.machine.internals().export()
         } else {

@@ -52,8 +52,6 @@ struct KeptManifest {
 /// A snapshot transfer to one follower.
 pub(crate) struct Transfer {
     pub(crate) to: ReplicaId,
-    /// Whether the follower's release understands manifests.
-    accepts_manifest: bool,
     /// `None` while a new snapshot is being made, because the log does not continue from any existing one.
     offered: Option<Offered>,
 }
@@ -202,11 +200,6 @@ impl Outgoing {
         self.kept_manifest.as_ref().is_some_and(|kept| kept.snapshot.mark.index + 1 < raft.first_index())
     }
 
-    /// Whether all waiting followers understand manifests.
-    pub(crate) fn may_export(&self) -> bool {
-        self.transfers.iter().all(|transfer| !transfer.is_waiting() || transfer.accepts_manifest)
-    }
-
     /// The index after which the followers will need the log once their transfers end.
     pub(crate) fn log_needed_from(&self) -> Index {
         let offers = self.transfers.iter().filter_map(|transfer| transfer.offered.as_ref());
@@ -221,22 +214,17 @@ impl Outgoing {
     }
 
     /// Makes a follower wait for the next snapshot. Returns false if it already has a transfer.
-    pub(crate) fn add_waiting(&mut self, to: ReplicaId, accepts_manifest: bool) -> bool {
+    pub(crate) fn add_waiting(&mut self, to: ReplicaId) -> bool {
         let is_new = self.transfers.iter().all(|transfer| transfer.to != to);
         if is_new {
-            self.transfers.push(Transfer { to, accepts_manifest, offered: None });
+            self.transfers.push(Transfer { to, offered: None });
         }
         is_new
     }
 
     /// Starts a transfer. It offers an existing snapshot if another node can use it and the log continues from it.
     /// Returns whether a new snapshot must be made instead.
-    pub(crate) fn begin(
-        &mut self,
-        to: ReplicaId,
-        accepts_manifest: bool,
-        leader: &mut LeaderContext<'_>,
-    ) -> bool {
+    pub(crate) fn begin(&mut self, to: ReplicaId, leader: &mut LeaderContext<'_>) -> bool {
         self.end(
             |transfer| transfer.to == to,
             TransferOutcome::Cancelled("a new transfer has started"),
@@ -247,10 +235,9 @@ impl Outgoing {
             return false;
         }
 
-        let is_new = self.add_waiting(to, accepts_manifest);
+        let is_new = self.add_waiting(to);
         debug_assert!(is_new, "{}: a second transfer to {to}", leader.shard);
         if let Some(kept_manifest) = &self.kept_manifest
-            && accepts_manifest
             && leader.has_log_after(kept_manifest.snapshot.mark)
         {
             let manifest = kept_manifest.snapshot.clone();
@@ -279,21 +266,19 @@ impl Outgoing {
         }
     }
 
-    /// Offers a snapshot to the waiting followers that can use it.
+    /// Offers a snapshot to the waiting followers.
     fn offer(
         &mut self,
         &Sendable { generation, mark, len, ref export }: &Sendable,
         leader: &mut LeaderContext<'_>,
     ) {
-        let can_use =
-            |transfer: &Transfer| transfer.is_waiting() && (transfer.accepts_manifest || export.is_none());
         let unreachable = TransferOutcome::Failed("the follower is unreachable");
         self.end(
-            |transfer| can_use(transfer) && leader.routes.to(transfer.to).is_none(),
+            |transfer| transfer.is_waiting() && leader.routes.to(transfer.to).is_none(),
             unreachable,
             leader,
         );
-        for transfer in self.transfers.iter_mut().filter(|transfer| can_use(transfer)) {
+        for transfer in self.transfers.iter_mut().filter(|transfer| transfer.is_waiting()) {
             let node = leader.routes.to(transfer.to).expect("transfers without a route have just ended").node;
             transfer.offered = Some(Offered {
                 generation,

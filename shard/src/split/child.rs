@@ -15,12 +15,13 @@
 //! The parent's replica may still apply the split after the empty voter was created. Its half is then a *spare*. It
 //! is kept until a leader has sent the voter a snapshot, because it may be the last copy that a recovery can find.
 
+use super::Splits;
 use super::parent::saved_part;
-use super::{SplitEvent, Splits};
 use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
 use crate::ownership::{Ownership, Service};
 use crate::replica::Replica;
+use crate::split_event::{Half, SplitEvent};
 use crate::split_state::SavedState;
 use crate::table::ReplicaTable;
 use floe_raft::{Index, if_planted};
@@ -29,22 +30,6 @@ use std::collections::BTreeSet;
 /// How many early campaigns the replica that inherits the leadership may start: when it boots, when other members
 /// announce themselves, and at heartbeats.
 const EARLY_CAMPAIGNS_MAX: u8 = 16;
-
-/// A split child's part of its parent's state, on its way to the child's core.
-#[doc(alias = "SplitChild")]
-pub struct Half {
-    pub(super) parent: ShardId,
-    pub(super) state: SavedState,
-    /// The parent's leader is on this node, so the child should be led here, too.
-    pub(super) inherits_leadership: bool,
-}
-
-impl Half {
-    /// The id of the child.
-    pub fn shard(&self) -> ShardId {
-        self.state.descriptor.shard
-    }
-}
 
 /// The half of a child whose local voter was created without a state.
 pub(super) struct SpareHalf {

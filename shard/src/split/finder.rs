@@ -20,6 +20,7 @@ use crate::ids::ShardId;
 use crate::job::job;
 use crate::machine::Rows;
 use crate::outbox::{TurnOutbox, Waiter};
+use crate::output::Event;
 use crate::replica::Replica;
 use crate::table::ReplicaTable;
 use bytes::Bytes;
@@ -72,8 +73,6 @@ pub(crate) struct SplitKeyFinder {
     busy: BTreeSet<ShardId>,
     /// The shards with the most requests in the last window, and their requests per second.
     pub(crate) hottest: Vec<(ShardId, u64)>,
-    /// The errors of size searches that could not read a shard's rows.
-    failures: BTreeMap<ShardId, String>,
 }
 
 #[derive(Default)]
@@ -224,6 +223,7 @@ impl SplitKeyFinder {
         job: u64,
         done: Result<Option<Bytes>, String>,
         table: &mut ReplicaTable,
+        outbox: &mut TurnOutbox,
     ) {
         let Some(result) = self.results.get_mut(&shard) else { return };
         if result.job != Some(job) {
@@ -232,13 +232,9 @@ impl SplitKeyFinder {
         result.job = None;
         match done {
             Ok(key) => result.key = key,
-            Err(why) => drop(self.failures.insert(shard, why)),
+            Err(why) => outbox.notices.push(Event::SplitFailed(shard, why)),
         }
         record_changed(shard, table);
-    }
-
-    pub(crate) fn take_failures(&mut self) -> BTreeMap<ShardId, String> {
-        std::mem::take(&mut self.failures)
     }
 }
 

@@ -7,13 +7,14 @@
 //! not truncate its log with a snapshot from after the split. A follower that needs a snapshot gets the state from
 //! just before the split, and then applies the `Split` itself.
 
-use super::{Half, SplitEvent, Splits};
+use super::Splits;
 use crate::activity::ActivityKind;
 use crate::descriptor::Descriptor;
 use crate::outbox::TurnOutbox;
 use crate::ownership::Ownership;
 use crate::replica::Replica;
 use crate::split_entry::{Split, is_split_entry};
+use crate::split_event::{Half, SplitEvent};
 use crate::split_state::{SavedState, Splitting};
 use floe_raft::{Entry, Mark, if_planted};
 

@@ -27,7 +27,7 @@ use crate::job::{JobResult, job};
 use crate::leader_request::{RecoveryKind, TransactionRecovery};
 use crate::locks::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use crate::machine::{CommandResult, Job};
-use crate::outbox::Event;
+use crate::output::Event;
 use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, BusyReason, Refusal};
 use crate::system_state::record_write;

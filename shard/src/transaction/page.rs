@@ -281,11 +281,11 @@ fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Repli
     }
 }
 
-fn reply(Requester { id, is_legacy }: Requester, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
+fn reply(Requester { id, is_single }: Requester, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
     for page in found.pages.iter_mut() {
         page.lock = lock;
     }
-    let reply = if is_legacy { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) };
+    let reply = if is_single { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) };
     outbox.reply(id, reply);
 }
 

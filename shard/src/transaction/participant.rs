@@ -25,7 +25,8 @@ use crate::command::transaction::{
     Access, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
 };
 use crate::leader_request::{LeaderReply, LeaderRequest, Pages, Reads, Ticket, WaitPolicy};
-use crate::outbox::{Event, PageInFlight, Requester, TurnOutbox};
+use crate::outbox::{PageInFlight, Requester, TurnOutbox};
+use crate::output::Event;
 use crate::pending_read::{PendingRead, ReadKind};
 use crate::replica_context::{ApplyOutcome, ReplicaContext};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
@@ -281,9 +282,9 @@ impl Participant {
             }
             LeaderRequest::ReadMany(reads) => {
                 reads.check(cx)?;
-                page::serve(Requester { id, is_legacy: false }, reads, leader, cx)
+                page::serve(Requester { id, is_single: false }, reads, leader, cx)
             }
-            // A client of release 0.3 names the lock that it holds, and expects a conflict if that is gone.
+            // The reader names the lock that it holds, and expects a conflict if that is gone.
             &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
                 if leader.optimistic.renew(cx.now, reader) != known =>
             {
@@ -294,7 +295,7 @@ impl Participant {
                 let spans = vec![(span.clone(), Access::Read)];
                 let reads = Reads { reader: Some(reader), spans, limit, reverse, ..Reads::default() };
                 reads.check(cx)?;
-                page::serve(Requester { id, is_legacy: true }, &reads, leader, cx)
+                page::serve(Requester { id, is_single: true }, &reads, leader, cx)
             }
             other => unreachable!("{other:?} never waits"),
         };

@@ -13,6 +13,7 @@ mod splits;
 mod staging;
 
 use super::*;
+use crate::testing::{Request, Turns};
 use crate::*;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
@@ -159,22 +160,22 @@ impl Leader {
 
     fn run_for(&mut self, ns: Nanos) {
         for _ in 0..100 {
-            let mut out = Output::default();
+            let mut out = Turns::default();
             self.now += ns / 100;
             self.multi.tick(self.now);
-            self.multi.collect(self.now, &mut out);
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             self.answers.extend(out.answers);
             self.flushes += out.dump_saves.len();
             for (token, job) in out.jobs {
                 self.multi.job_done(token, job());
             }
-            for event in self.multi.take_events() {
+            for event in out.events {
                 match event {
                     Event::Reply(_, reply) => self.replies.push(reply),
                     Event::Resumed(_, resumed) => self.resumed.push(*resumed),
-                    Event::Frozen(_) | Event::Checked(_) | Event::EntriesLost(..) | Event::Activity(_) => {}
                     Event::Recover(recovery) => self.recoveries.push(recovery),
+                    _ => {}
                 }
             }
         }
@@ -183,7 +184,7 @@ impl Leader {
     fn submit(&mut self, request: Request) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        if let Err(answer) = self.multi.submit(self.now, id, request) {
+        if let Err(answer) = request.submit(&mut self.multi, self.now, id) {
             self.answers.insert(id, answer);
         }
         id

@@ -3,6 +3,7 @@
 
 use crate::cluster::{Cluster, MS};
 use crate::{S1, fill, others, small_logs};
+use floe_shard::testing::Request;
 use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::*;
 

@@ -4,19 +4,24 @@ use crate::cluster::{Cluster, addr};
 use crate::{S1, fill, one_shard, others, small_logs};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, LeaderStamp, Mark, Message, Nonsense};
+use floe_shard::testing::Turns;
 use floe_shard::*;
 
 /// Delivers a message from `peer` to `node`, and returns the resulting output.
-fn deliver(cluster: &mut Cluster, node: usize, peer: usize, message: PeerMessage) -> Output {
+fn deliver(cluster: &mut Cluster, node: usize, peer: usize, message: PeerMessage) -> Turns {
     let multi = &mut cluster.nodes[node].multi;
-    multi.receive(cluster.now, addr(peer), PeerBatch { messages: vec![message], ..PeerBatch::default() });
-    let mut out = Output::default();
-    multi.collect(cluster.now, &mut out);
+    multi.receive(
+        cluster.now,
+        addr(peer),
+        &mut PeerBatch { messages: vec![message], ..PeerBatch::default() },
+    );
+    let mut out = Turns::default();
+    out.run(multi, cluster.now);
     out
 }
 
 /// Returns the offsets of the snapshot chunks that the output requests.
-fn pulls(out: &Output) -> Vec<u64> {
+fn pulls(out: &Turns) -> Vec<u64> {
     let messages = out.sends.values().flat_map(|batch| &batch.messages);
     let offset = |message: &PeerMessage| match message {
         PeerMessage::DumpPull { offset, .. } => Some(*offset),

@@ -6,8 +6,9 @@ use crate::cluster::addr;
 use crate::staging::StagingStore;
 use bytes::Bytes;
 use floe_raft::{Body, FollowerStamp, Mark, Message, ReplicaId};
-use floe_shard::output::{DumpRemove, DumpSave, LogWrite, Output};
+use floe_shard::testing::{Request, Turns};
 use floe_shard::*;
+use floe_shard::{DumpRemove, DumpSave, Event, Record};
 use std::assert_matches;
 use std::collections::BTreeMap;
 
@@ -42,7 +43,7 @@ impl Leader {
             machine.size_bytes = SHARD_BYTES;
             multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         }
-        multi.peer_up(0, addr(1).node, 1);
+        multi.peer_up(0, addr(1), 1);
         let mut leader = Self { multi, descriptors, last_prev: BTreeMap::new(), now: 0 };
         while leader.multi.leaders() < shards {
             leader.now += 10 * MS;
@@ -53,12 +54,13 @@ impl Leader {
     }
 
     /// Runs turns until no work is left, and returns their combined output. WAL writes are durable immediately.
-    fn turns(&mut self) -> Output {
-        let mut all = Output::default();
+    fn turns(&mut self) -> Turns {
+        let mut all = Turns::default();
         while self.multi.has_work() {
-            let mut out = Output::default();
-            self.multi.collect(self.now, &mut out);
+            let mut out = Turns::default();
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
+            all.events.append(&mut out.events);
             all.writes.append(&mut out.writes);
             all.dump_saves.append(&mut out.dump_saves);
             all.dump_removes.append(&mut out.dump_removes);
@@ -78,11 +80,11 @@ impl Leader {
     }
 
     /// Puts a value of the given size into a shard.
-    fn fill(&mut self, shard: usize, bytes: usize) -> Output {
+    fn fill(&mut self, shard: usize, bytes: usize) -> Turns {
         let key = [&self.descriptors[shard].range.start[..], &[0]].concat();
         let command = encode_put(1, &key, &vec![7; bytes]).expect("a small put");
         let request = Request::Write { shard: self.descriptors[shard].shard, command };
-        self.multi.submit(self.now, RequestId(self.now), request).expect("the node is the leader");
+        request.submit(&mut self.multi, self.now, RequestId(self.now)).expect("the node is the leader");
         self.now += MS;
         self.turns()
     }
@@ -93,7 +95,7 @@ impl Leader {
 
     /// Fills a shard's log and completes the resulting flush, which compacts the log. Returns the WAL writes that
     /// follow.
-    fn truncate_log(&mut self, shard: usize) -> Vec<LogWrite> {
+    fn truncate_log(&mut self, shard: usize) -> Vec<Record> {
         let out = self.fill(shard, 5000);
         let [DumpSave { is_long: false, generation, .. }] = out.dump_saves[..] else {
             panic!("{} snapshots", out.dump_saves.len())
@@ -101,21 +103,21 @@ impl Leader {
         self.complete_save(shard, generation, 100).writes
     }
 
-    fn complete_save(&mut self, shard: usize, generation: u64, len: u64) -> Output {
+    fn complete_save(&mut self, shard: usize, generation: u64, len: u64) -> Turns {
         let id = self.descriptors[shard].shard;
         self.multi.dump_saved(id, self.replica(shard, 0), generation, Ok(len));
         self.turns()
     }
 
     /// Delivers a message from the learner.
-    fn deliver(&mut self, message: PeerMessage) -> Output {
-        let batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
-        self.multi.receive(self.now, addr(1), batch);
+    fn deliver(&mut self, message: PeerMessage) -> Turns {
+        let mut batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
+        self.multi.receive(self.now, addr(1), &mut batch);
         self.turns()
     }
 
     /// The learner rejects the last append, because its log is empty.
-    fn learner_rejects(&mut self, at: usize) -> Output {
+    fn learner_rejects(&mut self, at: usize) -> Turns {
         let prev = self.last_prev[&self.descriptors[at].shard];
         self.deliver_body(
             at,
@@ -135,7 +137,7 @@ impl Leader {
         status(self).log_bytes
     }
 
-    fn deliver_body(&mut self, at: usize, body: Body) -> Output {
+    fn deliver_body(&mut self, at: usize, body: Body) -> Turns {
         let Descriptor { shard, epoch, .. } = self.descriptors[at];
         let status = self.multi.status(shard).expect("the shard has a replica here");
         let from = self.replica(at, 1);
@@ -144,7 +146,7 @@ impl Leader {
         self.deliver(PeerMessage::Raft { shard, epoch, message })
     }
 
-    fn deliver_pull(&mut self, at: usize, generation: u64, offset: u64, len: u32) -> Output {
+    fn deliver_pull(&mut self, at: usize, generation: u64, offset: u64, len: u32) -> Turns {
         let shard = self.descriptors[at].shard;
         let from = self.replica(at, 1);
         let to = self.replica(at, 0);
@@ -152,10 +154,10 @@ impl Leader {
     }
 }
 
-fn refers_to_snapshot(writes: &[LogWrite], wanted: u64) -> bool {
+fn refers_to_snapshot(writes: &[Record], wanted: u64) -> bool {
     writes.iter().any(|write| match write {
-        LogWrite::TruncatePrefix { generation, .. } => *generation == wanted,
-        LogWrite::Reset(state) => state.generation == wanted,
+        Record::TruncatePrefix { generation, .. } => *generation == wanted,
+        Record::ShardReset(state) => state.generation == wanted,
         _ => false,
     })
 }
@@ -227,8 +229,11 @@ fn follower_snapshot_is_not_started_without_disk_space() {
         let mut leader = Leader::new(1);
         leader.truncate_log(0);
         leader.multi.set_disk_room(room);
-        assert_eq!(leader.learner_rejects(0).dump_saves.len(), usize::from(fits));
-        assert_eq!(leader.multi.take_out_of_room(), (!fits).then_some((ShardId(1), SHARD_BYTES)));
+        let out = leader.learner_rejects(0);
+        assert_eq!(out.dump_saves.len(), usize::from(fits));
+        let is_reported =
+            out.events.iter().any(|event| matches!(event, Event::OutOfRoom(ShardId(1), SHARD_BYTES)));
+        assert_eq!(is_reported, !fits);
     }
 }
 
@@ -248,5 +253,5 @@ fn busy_shard_keeps_only_log_needed_by_follower_or_reset() {
     leader.fill(0, 1000);
     assert!(leader.learner_acknowledges_all() > 1000, "the log that the `Reset` needs should be kept");
     let writes = leader.complete_save(0, 1, 100).writes;
-    assert_matches!(writes.last(), Some(LogWrite::Reset(state)) if state.entries.len() == 1);
+    assert_matches!(writes.last(), Some(Record::ShardReset(state)) if state.entries.len() == 1);
 }

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::{S1, one_shard, others};
-use floe_shard::request::Request;
+use floe_shard::testing::Request;
 use floe_shard::{ShardId, encode_delete};
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 //! A core that keeps rejecting writes transfers its leaderships to cores that accept them.
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use crate::S1;
@@ -7,7 +8,7 @@ use crate::cluster::Cluster;
 use floe_shard::*;
 
 fn start(nodes: usize, shards: u32) -> Cluster {
-    let mut cluster = Cluster::supporting(nodes, shards);
+    let mut cluster = Cluster::with_members(nodes, shards);
     cluster.run(6_000);
     cluster
 }

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use floe_raft::Mark;
-use floe_shard::output::{LogWrite, Output};
+use floe_shard::Record;
+use floe_shard::testing::{Request, Turns};
 use floe_shard::*;
 
 const MS: u64 = 1_000_000;
@@ -118,14 +119,14 @@ impl Node {
     /// Runs turns until only background jobs are left.
     fn turns(&mut self) {
         while self.multi.has_work() {
-            let mut out = Output::default();
-            self.multi.collect(self.now, &mut out);
+            let mut out = Turns::default();
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             self.jobs.append(&mut out.jobs);
             self.answers.append(&mut out.answers);
             self.saves.extend(out.dump_saves.iter().map(|save| (save.shard, save.replica, save.generation)));
             self.flushed.extend(out.writes.iter().filter_map(|write| match write {
-                LogWrite::TruncatePrefix { shard, .. } => Some(*shard),
+                Record::TruncatePrefix { shard, .. } => Some(*shard),
                 _ => None,
             }));
         }
@@ -135,7 +136,7 @@ impl Node {
         let key: &[u8] = if shard == 0 { b"a" } else { &[0xF0] };
         let command = encode_put(1, key, value.as_bytes()).expect("a small put");
         let request = Request::Write { shard: self.shards[shard], command };
-        self.multi.submit(self.now, RequestId(id), request).expect("the node is the leader");
+        request.submit(&mut self.multi, self.now, RequestId(id)).expect("the node is the leader");
         self.turns();
     }
 
@@ -170,7 +171,7 @@ fn command_waiting_for_disk_blocks_only_its_shard_and_keeps_order() {
         query,
         consistency: Consistency::Linearizable,
     };
-    node.multi.submit(node.now, RequestId(4), read).unwrap();
+    read.submit(&mut node.multi, node.now, RequestId(4)).unwrap();
     node.turns();
     assert!(node.answered().is_empty());
     node.run_job(0);
@@ -217,7 +218,7 @@ fn hanging_fetch_is_reported_as_fault_and_new_writes_are_rejected() {
     assert_eq!(node.multi.standing_still(), 1);
     let command = encode_put(1, b"a", b"y").unwrap();
     let refused =
-        node.multi.submit(node.now, RequestId(2), Request::Write { shard: node.shards[0], command });
+        Request::Write { shard: node.shards[0], command }.submit(&mut node.multi, node.now, RequestId(2));
     assert_eq!(refused, Err(Answer::Refused(Refusal::Unavailable { reason })));
     node.run_job(0);
     assert_eq!((node.answered(), fault(&node), node.multi.standing_still()), (vec![1], None, 0));
@@ -253,7 +254,7 @@ fn mostly_deleted_files_are_flushed_without_further_writes() {
     node.run_job(0);
     let command = encode_delete(1, &[0xF0]).expect("a small deletion");
     let request = Request::Write { shard: node.shards[1], command };
-    node.multi.submit(node.now, RequestId(3), request).expect("the node is the leader");
+    request.submit(&mut node.multi, node.now, RequestId(3)).expect("the node is the leader");
     node.turns();
     node.run_job(0);
     let mut flushed_shards = Vec::new();

@@ -1,5 +1,6 @@
 //! A replica that lags only slightly catches up from the log rather than from a snapshot, even if the leader changes.
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use crate::cluster::Cluster;
@@ -97,7 +98,7 @@ fn quiescent_follower_keeps_no_log_for_dead_replica() {
         kept <= raft(&cluster, behind).last_mark().index + 1,
         "before quiescing, the log begins at {kept}"
     );
-    cluster.run_until("quiet", |cluster| cluster.nodes[follower].multi.quiet_replicas() == 1);
+    cluster.run_until("quiet", |cluster| cluster.nodes[follower].multi.idle_replicas() == 1);
     cluster.run(5);
     assert_eq!(raft(&cluster, follower).first_index(), flushed(&cluster, follower) + 1);
     assert!(

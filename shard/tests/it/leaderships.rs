@@ -1,9 +1,10 @@
-//! Leader balancing: a stopping node leads no shards, and the others lead equally many.
+//! Leadership transfers: a stopping node leads no shards, and the placement driver can choose the leaders.
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use crate::cluster::Cluster;
-use crate::quiescence::quiet_cluster;
+use crate::idle_groups::idle_cluster;
 use floe_shard::*;
 
 fn led(cluster: &Cluster) -> Vec<usize> {
@@ -17,7 +18,7 @@ fn elections(cluster: &Cluster) -> u64 {
 #[test]
 fn stopping_node_transfers_all_leaderships_and_accepts_none() {
     const SHARDS: u32 = 300;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let before = elections(&cluster);
     let now = cluster.now;
     cluster.nodes[0].multi.retire(now);
@@ -37,64 +38,34 @@ fn stopping_node_transfers_all_leaderships_and_accepts_none() {
 }
 
 #[test]
-fn leaderships_rebalance_after_rolling_restart_and_then_stay() {
-    let mut cluster = quiet_cluster(12);
-    for node in 0..3 {
-        let now = cluster.now;
-        cluster.nodes[node].multi.retire(now);
-        cluster.run_until("retired", |cluster| cluster.nodes[node].multi.has_retired());
-        cluster.restart(node, false);
-        cluster.run(1_000);
-    }
-    assert_eq!(led(&cluster)[2], 0, "the node that restarted last should lead nothing yet");
-    cluster.run(15_000);
-    assert_eq!(led(&cluster), [4; 3]);
-    let before = elections(&cluster);
-    cluster.run(20_000);
-    assert_eq!(elections(&cluster), before, "balanced leaderships should not move");
-}
-
-/// One of three nodes is alive but cannot be elected, because only its heartbeats reach the others.
-#[test]
-fn failed_balancing_transfers_are_retried_with_backoff() {
-    let mut cluster = quiet_cluster(12);
-    let now = cluster.now;
-    cluster.nodes[2].multi.retire(now);
-    cluster.run_until("retired", |cluster| cluster.nodes[2].multi.has_retired());
-    cluster.restart(2, false);
-    cluster.run_until("quiet", |cluster| cluster.nodes.iter().all(|node| node.multi.quiet_replicas() == 12));
-    cluster.heartbeats_only.insert(2);
-    let shards: Vec<_> = cluster.map.iter().map(|descriptor| descriptor.shard).collect();
-    let mut was_transferring = [false; 12];
-    let mut attempts = vec![0; 12];
-    for _ in 0..60_000 {
-        cluster.turn();
-        for (at, &shard) in shards.iter().enumerate() {
-            let is_transferring = |node: &usize| {
-                cluster.nodes[*node].multi.raft(shard).is_some_and(|raft| raft.transfer_target().is_some())
-            };
-            let is_transferring_now = [0, 1].iter().any(is_transferring);
-            attempts[at] += u32::from(is_transferring_now && !was_transferring[at]);
-            was_transferring[at] = is_transferring_now;
-        }
-    }
-    assert!(attempts.iter().any(|&attempts| attempts > 1), "no transfer was retried");
-    assert!(
-        attempts.iter().all(|&attempts| attempts <= 5),
-        "too many attempts, each of which blocks writers: {attempts:?}"
-    );
-}
-
-#[test]
-fn thousands_of_leaderships_rebalance_within_30_seconds() {
+fn thousands_of_leaderships_move_to_the_preferred_nodes_and_then_stay() {
     const SHARDS: u32 = 6_000;
-    let mut cluster = quiet_cluster(SHARDS);
-    let now = cluster.now;
-    cluster.nodes[0].multi.retire(now);
-    cluster.run_until("retired", |cluster| cluster.nodes[0].multi.has_retired());
-    cluster.restart(0, false);
-    cluster.run(30_000);
-    let led = led(&cluster);
-    let third = SHARDS as usize / 3;
-    assert!(led.iter().all(|led| led.abs_diff(third) < third / 20), "{led:?}");
+    let mut cluster = idle_cluster(SHARDS);
+    let shards = Vec::from_iter(cluster.map.iter().map(|descriptor| descriptor.shard));
+    let led_by_first = Vec::from_iter(shards.into_iter().filter(|shard| cluster.leads(0, *shard)));
+    cluster.nodes[0].multi.prefer_leaders(led_by_first.iter().map(|shard| (*shard, NodeId(2))));
+    cluster.run(2_000);
+    assert_eq!(led(&cluster), [0, 4_000, 2_000]);
+    let before = elections(&cluster);
+    cluster.run(10_000);
+    assert_eq!(elections(&cluster), before, "nothing but the placement driver moves a healthy leader");
+}
+
+/// The preferred node is alive but cannot be elected, because only its heartbeats reach the others.
+#[test]
+fn failed_transfer_to_a_preferred_node_is_not_repeated() {
+    let mut cluster = idle_cluster(1);
+    let shard = ShardId(1);
+    cluster.heartbeats_only.insert(2);
+    cluster.nodes[0].multi.prefer_leaders([(shard, NodeId(3))].into_iter());
+    let mut was_transferring = false;
+    let mut attempts = 0;
+    for _ in 0..10_000 {
+        cluster.turn();
+        let is_transferring =
+            cluster.nodes[0].multi.raft(shard).is_some_and(|raft| raft.transfer_target().is_some());
+        attempts += u32::from(is_transferring && !was_transferring);
+        was_transferring = is_transferring;
+    }
+    assert_eq!(attempts, 1, "each attempt blocks writers");
 }

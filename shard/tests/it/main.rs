@@ -10,6 +10,7 @@ mod faulty_peer;
 mod follower_snapshots;
 mod free_bases;
 mod health;
+mod idle_groups;
 mod jobs;
 mod laggards;
 mod leaderships;
@@ -20,7 +21,6 @@ mod memory;
 mod merges;
 mod moves;
 mod placement;
-mod quiescence;
 mod reads;
 mod repairs;
 mod sessions;
@@ -30,6 +30,7 @@ mod staging;
 mod store_internals;
 mod support;
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use bytes::Bytes;

@@ -7,7 +7,7 @@
 use crate::cluster::addr;
 use bytes::Bytes;
 use floe_raft::Mark;
-use floe_shard::output::Output;
+use floe_shard::testing::{Request, Turns};
 use floe_shard::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -101,8 +101,8 @@ impl Core {
 
     fn turns(&mut self) {
         while self.multi.has_work() {
-            let mut out = Output::default();
-            self.multi.collect(self.now, &mut out);
+            let mut out = Turns::default();
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             for save in out.dump_saves {
                 self.flushed.extend(self.shards.iter().position(|&shard| shard == save.shard));
@@ -118,8 +118,8 @@ impl Core {
     fn submit(&mut self, position: usize, command: Bytes) {
         self.now += 1;
         let request = Request::Write { shard: self.shards[position], command };
-        self.multi
-            .submit(self.now, RequestId(self.now), request)
+        request
+            .submit(&mut self.multi, self.now, RequestId(self.now))
             .expect("the node is the leader and has no backpressure");
         self.turns();
     }

@@ -1,5 +1,6 @@
 //! Adding, promoting and removing the members of a shard.
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use crate::cluster::{Cluster, MS, addr, get, value_of};
@@ -160,7 +161,7 @@ fn destroyed_replica_is_not_recreated_by_late_order_even_after_restart() {
             cluster.restart(SPARE, false);
         }
         let now = cluster.now;
-        cluster.nodes[SPARE].multi.receive(now, addr(leader), order(first, &old));
+        cluster.nodes[SPARE].multi.receive(now, addr(leader), &mut order(first, &old));
         cluster.run(500);
         assert!(!has_replica(&cluster, SPARE), "{first} was recreated (after a restart: {restart})");
     }
@@ -168,7 +169,7 @@ fn destroyed_replica_is_not_recreated_by_late_order_even_after_restart() {
     assert!(second > first, "{second} after {first}");
     // Nor does a `Placement` message that is older than the new replica destroy it.
     let now = cluster.now;
-    cluster.nodes[SPARE].multi.receive(now, addr(leader), order(second, &old));
+    cluster.nodes[SPARE].multi.receive(now, addr(leader), &mut order(second, &old));
     cluster.run(500);
     assert!(has_replica(&cluster, SPARE));
 }
@@ -186,12 +187,12 @@ fn raft_message_or_order_for_voter_creates_no_replica() {
     let body = floe_raft::Body::PreVote { last };
     let message = floe_raft::Message { from, to: replica, term: 9, body };
     let epoch = Epoch { range: 1, membership: 1 };
-    let batch = PeerBatch {
+    let mut batch = PeerBatch {
         messages: vec![PeerMessage::Raft { shard: S1, epoch, message }, order],
         ..PeerBatch::default()
     };
     let now = cluster.now;
-    cluster.nodes[SPARE].multi.receive(now, addr(leader), batch);
+    cluster.nodes[SPARE].multi.receive(now, addr(leader), &mut batch);
     cluster.run(200);
     assert!(!has_replica(&cluster, SPARE));
 }
@@ -208,8 +209,8 @@ fn removed_replica_is_notified_before_group_quiesces() {
     assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, removed));
     cluster.run(2000);
-    let quiet: usize = cluster.nodes.iter().map(|node| node.multi.quiet_replicas()).sum();
-    assert_eq!(quiet, 2, "the remaining replicas should quiesce after the removal");
+    let quiet: usize = cluster.nodes.iter().map(|node| node.multi.idle_replicas()).sum();
+    assert_eq!(quiet, 2, "the remaining replicas should be idle after the removal");
 }
 
 #[test]
@@ -344,17 +345,16 @@ fn invalid_membership_changes_are_rejected_with_reason() {
 }
 
 #[test]
-fn quiescent_leader_checks_voter_liveness_before_membership_change() {
+fn idle_leader_checks_voter_liveness_before_membership_change() {
     let mut cluster = Cluster::new(ShardConfig::default(), 1);
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     let [dead, alive] = crate::others(leader);
     cluster.run(3000);
-    assert!(cluster.nodes[leader].multi.raft(S1).unwrap().is_quiet());
+    assert_eq!(cluster.nodes[leader].multi.idle_replicas(), 1);
     cluster.isolated.insert(dead);
     cluster.run(3000);
-    let quiet = cluster.nodes[leader].multi.raft(S1).unwrap().is_quiet();
-    assert!(quiet, "a dead node doesn't keep the others from going quiet");
+    assert_eq!(cluster.nodes[leader].multi.idle_replicas(), 1, "a dead node does not keep the leader busy");
     let refused = change(&mut cluster, &[seat(alive, Seat::Vacant)]);
     let Answer::Refused(Refusal::BadChange { reason }) = refused else { panic!("{refused:?}") };
     assert!(reason.contains("too few of the voters"), "{reason}");

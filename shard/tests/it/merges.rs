@@ -4,6 +4,7 @@ use crate::S1;
 use crate::cluster::{Cluster, value_of};
 use crate::sessions::addition;
 use floe_shard::ownership::{ForcedQuorum, Frozen, MergeRequest, RecoveryOrder};
+use floe_shard::testing::Request;
 use floe_shard::{LeaderRequest, *};
 
 const S2: ShardId = ShardId(2);

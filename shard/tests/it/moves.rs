@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, addr, get, write};
 use crate::members::{SPARE, change, descriptor, four_nodes, has_replica, seat};
 use crate::{S1, others};
+use floe_shard::testing::Request;
 use floe_shard::*;
 
 fn order(cluster: &Cluster, from: usize, to: usize) -> Move {

@@ -1,9 +1,10 @@
 //! What a core offers to the placement driver: it cancels splits, and reports which replicas have changed.
 
 use crate::cluster::{Cluster, MS};
+use crate::idle_groups::idle_cluster;
 use crate::members::descriptor;
-use crate::quiescence::quiet_cluster;
 use crate::{S1, one_shard};
+use floe_shard::testing::Turns;
 use floe_shard::*;
 
 #[test]
@@ -22,8 +23,9 @@ fn split_and_its_cancellation_are_decided_by_log_order() {
             cluster.turn();
         }
         for node in 0..3 {
-            let events = cluster.nodes[node].multi.take_split_events();
-            let children = events.iter().filter(|event| matches!(event, SplitEvent::Half(_))).count();
+            let events = &cluster.nodes[node].events;
+            let children =
+                events.iter().filter(|event| matches!(event, Event::Split(SplitEvent::Half(_)))).count();
             let Descriptor { range, epoch, .. } = descriptor(&cluster, node);
             let expected: (&[u8], _) = if is_in_time { (b"", 0) } else { (b"m", 1) };
             assert_eq!(((&range.end[..], children), epoch.range), (expected, 2));
@@ -34,7 +36,7 @@ fn split_and_its_cancellation_are_decided_by_log_order() {
 #[test]
 fn take_changed_returns_changed_replicas_and_a_bounded_number_of_others() {
     let [few, many] = [1500, 6000].map(|shards| {
-        let mut cluster = quiet_cluster(shards);
+        let mut cluster = idle_cluster(shards);
         assert_eq!(cluster.nodes[0].multi.take_changed().len(), shards as usize);
         let mut seen = std::collections::BTreeSet::new();
         let mut most = 0;
@@ -61,11 +63,12 @@ fn failed_split_key_search_is_reported() {
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"k", &[7; 100]);
     let multi = &mut cluster.nodes[leader].multi;
-    let mut out = Output::default();
+    let mut out = Turns::default();
     multi.look_for_splits(cluster.now, SplitLimits { bytes: 8, requests: 0, window_ns: 1000 * MS }, |_| true);
-    multi.collect(cluster.now, &mut out);
+    out.run(multi, cluster.now);
     multi.job_done(out.jobs[0].0, Err("table 9 is corrupt".into()));
-    assert_eq!(Vec::from_iter(multi.take_split_failures()), [(S1, "table 9 is corrupt".into())]);
+    out.run(multi, cluster.now);
+    assert!(matches!(&out.events[..], [Event::SplitFailed(S1, why)] if why == "table 9 is corrupt"));
 }
 
 #[test]

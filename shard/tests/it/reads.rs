@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, MS, get, value_of, write};
 use crate::{S1, fill, one_shard, others};
+use floe_shard::testing::Request;
 use floe_shard::*;
 use std::assert_matches;
 use std::time::Duration;
@@ -97,22 +98,16 @@ fn follower_read_waits_until_read_index_is_applied() {
     assert!(cluster.now - began >= 40 * MS, "the entry was applied before it was locally durable");
 }
 
-/// No timer of the group has fired since it quiesced, but the leader's state must age all the same.
+/// No timer of the group has fired since it became idle, but the leader's state must age all the same.
 #[test]
-fn deposed_quiescent_leader_rejects_stale_read_beyond_its_bound() {
+fn deposed_idle_leader_rejects_stale_read_beyond_its_bound() {
     let mut cluster = one_shard();
     for node in cluster.nodes.iter_mut() {
         node.multi.allow_promises(150 * MS);
     }
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
-    let raft =
-        |cluster: &Cluster| cluster.nodes[old].multi.raft(S1).map(|raft| (raft.is_quiet(), raft.lease()));
-    cluster.run_until("quiet", |cluster| raft(cluster).is_some_and(|(is_quiet, _)| is_quiet));
-    assert!(
-        raft(&cluster).is_some_and(|(_, lease)| lease.is_none()),
-        "a quiescent leader must have no lease"
-    );
+    cluster.run_until("idle", |cluster| cluster.nodes[old].multi.idle_replicas() == 1);
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"new");
@@ -145,11 +140,11 @@ fn deposed_leader_gives_no_read_index_to_remaining_follower() {
 }
 
 #[test]
-fn follower_read_wakes_quiescent_group_without_election() {
+fn follower_read_wakes_idle_group_without_election() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.quiet_replicas() == 1);
+    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
     cluster.run_until("quiet", quiet);
     let term = cluster.nodes[leader].multi.status(S1).unwrap().term;
     let began = cluster.now;
@@ -251,11 +246,11 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
 }
 
 #[test]
-fn quiescent_follower_requests_read_index_for_stale_read() {
+fn idle_follower_requests_read_index_for_stale_read() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.quiet_replicas() == 1);
+    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
     cluster.run_until("quiet", quiet);
     cluster.run(1000);
     let began = cluster.now;
@@ -269,11 +264,11 @@ fn quiescent_follower_requests_read_index_for_stale_read() {
 /// A quiesced leader's core continues to send heartbeats. They prove nothing about freshness, because that core cannot
 /// know whether another leader has been elected.
 #[test]
-fn core_heartbeats_of_quiescent_leader_do_not_prove_freshness() {
+fn core_heartbeats_of_idle_leader_do_not_prove_freshness() {
     let mut cluster = Cluster::of_five();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.quiet_replicas() == 1);
+    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
     cluster.run_until("quiet", quiet);
     let follower = (old + 1) % 5;
     for one in [old, follower] {
@@ -286,9 +281,9 @@ fn core_heartbeats_of_quiescent_leader_do_not_prove_freshness() {
     cluster.put(rest(&cluster).unwrap(), S1, b"a", b"new");
     cluster.run(200);
     assert_eq!(
-        cluster.nodes[follower].multi.quiet_replicas(),
+        cluster.nodes[follower].multi.idle_replicas(),
         1,
-        "core heartbeats should keep the follower quiescent"
+        "core heartbeats should keep the follower idle"
     );
     let answer = cluster.request(follower, get(S1, b"a", stale(100)));
     assert_matches!(answer, Answer::Refused(Refusal::TooStale { .. }));

@@ -5,6 +5,7 @@
 use crate::cluster::{Cluster, addr, get, value_of, write};
 use crate::members::{has_replica, seat};
 use crate::{S1, fill, one_shard, others, small_logs};
+use floe_shard::testing::Request;
 use floe_shard::*;
 
 /// Runs the cluster, and also delivers repair messages.
@@ -34,7 +35,7 @@ fn assert_repaired(cluster: &mut Cluster, node: usize) {
 
 #[test]
 fn corrupt_leader_serves_no_reads_and_is_repaired() {
-    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
         let leader = cluster.await_leader(S1);
         fill(&mut cluster, leader, 5);
         cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
@@ -47,7 +48,7 @@ fn corrupt_leader_serves_no_reads_and_is_repaired() {
 
 #[test]
 fn corrupt_follower_counts_toward_quorum_and_keeps_term_vote_and_log() {
-    let mut cluster = Cluster::supporting(3, 1);
+    let mut cluster = Cluster::with_members(3, 1);
     let leader = cluster.await_leader(S1);
     let [corrupted, other] = others(leader);
     cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
@@ -122,7 +123,7 @@ fn follower_is_reported_only_if_it_lost_acknowledged_entries() {
 
 #[test]
 fn last_healthy_voters_are_removed_only_after_repair() {
-    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
         let leader = cluster.await_leader(S1);
         let [corrupted, other] = others(leader);
         cluster.put(leader, S1, b"key", b"value");
@@ -140,7 +141,7 @@ fn last_healthy_voters_are_removed_only_after_repair() {
 
 #[test]
 fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
-    let mut cluster = Cluster::supporting(3, 1);
+    let mut cluster = Cluster::with_members(3, 1);
     let leader = cluster.await_leader(S1);
     let [corrupted, other] = others(leader);
     cluster.put(leader, S1, b"key", b"value");
@@ -168,7 +169,7 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
 /// node.
 #[test]
 fn corrupt_former_leader_is_destroyed_despite_unapplied_proposals() {
-    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
         let corrupted = cluster.await_leader(S1);
         fill(&mut cluster, corrupted, 5);
         let pending = cluster.submit(corrupted, write(S1, b"key", b"value"));

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: what fails here is a failed test")]
 
+use floe_shard::testing::Request;
 use std::assert_matches;
 
 use crate::S1;
@@ -33,7 +34,7 @@ fn short_lived(handles: u64) -> Vec<Request> {
 
 /// Sends all requests to the shard's leader at once, and waits for their responses.
 fn request_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
-    let leader = cluster.await_leader(requests[0].shard());
+    let leader = cluster.await_leader(S1);
     let ids: Vec<_> = requests.iter().map(|request| cluster.submit(leader, request.clone())).collect();
     cluster
         .run_until("answers", |cluster| ids.iter().all(|id| cluster.nodes[leader].answers.contains_key(id)));

@@ -4,6 +4,7 @@ use crate::S1;
 use crate::cluster::Cluster;
 use crate::support::idle_cluster;
 use bytes::Bytes;
+use floe_shard::testing::Request;
 use floe_shard::*;
 
 /// Submits a put whose command is a prefix of a larger buffer, and returns that buffer.

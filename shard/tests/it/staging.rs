@@ -7,7 +7,8 @@
 use crate::cluster::addr;
 use bytes::Bytes;
 use floe_raft::{Body, LeaderStamp, Mark, Message, ReplicaId};
-use floe_shard::output::{LogWrite, Output};
+use floe_shard::Record;
+use floe_shard::testing::Turns;
 use floe_shard::*;
 use std::sync::{Arc, Mutex};
 
@@ -114,7 +115,7 @@ impl Follower {
         let staged = machine.staged.clone();
         multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         for node in [0, 2] {
-            multi.peer_up(0, addr(node).node, 1);
+            multi.peer_up(0, addr(node), 1);
         }
         let file = snapshot_at(OFFERED, &descriptor);
 
@@ -125,11 +126,11 @@ impl Follower {
     }
 
     /// Runs turns until no work is left, and returns their combined output. WAL writes are durable immediately.
-    fn turns(&mut self) -> Output {
-        let mut all = Output::default();
+    fn turns(&mut self) -> Turns {
+        let mut all = Turns::default();
         while self.multi.has_work() {
-            let mut out = Output::default();
-            self.multi.collect(0, &mut out);
+            let mut out = Turns::default();
+            out.run(&mut self.multi, 0);
             self.multi.persisted(&out.persists);
             all.writes.append(&mut out.writes);
             all.dump_saves.append(&mut out.dump_saves);
@@ -148,9 +149,9 @@ impl Follower {
         self.descriptor.replica_on(addr(node).node).expect("the node has a replica").replica
     }
 
-    fn deliver(&mut self, peer: usize, message: PeerMessage) -> Output {
-        let batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
-        self.multi.receive(0, addr(peer), batch);
+    fn deliver(&mut self, peer: usize, message: PeerMessage) -> Turns {
+        let mut batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
+        self.multi.receive(0, addr(peer), &mut batch);
         self.turns()
     }
 
@@ -175,7 +176,7 @@ impl Follower {
     }
 
     /// Runs the single pending job, which stages one part of the snapshot.
-    fn run_staging(&mut self) -> Output {
+    fn run_staging(&mut self) -> Turns {
         assert_eq!(self.stagings.len(), 1, "chunks are staged one at a time");
         let (token, job) = self.stagings.remove(0);
         self.multi.job_done(token, job());
@@ -195,7 +196,7 @@ impl Follower {
         }
     }
 
-    fn complete_save(&mut self, generation: u64, ok: Result<u64, String>) -> Output {
+    fn complete_save(&mut self, generation: u64, ok: Result<u64, String>) -> Turns {
         self.multi.dump_saved(self.descriptor.shard, self.replica(1), generation, ok);
         self.turns()
     }
@@ -227,8 +228,7 @@ fn staged_snapshot_is_installed_by_reference_to_its_files() {
     let generation = follower.receive_snapshot();
     assert_eq!(follower.staged(), body());
     let out = follower.complete_save(generation, Ok(100));
-    let installs =
-        |write: &LogWrite| matches!(write, LogWrite::SnapshotInstall { mark, .. } if *mark == OFFERED);
+    let installs = |write: &Record| matches!(write, Record::SnapshotInstall { mark, .. } if *mark == OFFERED);
     assert!(out.writes.iter().any(installs), "{:?}", out.writes);
     assert_eq!((follower.calls(), out.dump_removes), (vec!["restore", "installed"], vec![]));
     assert_eq!(follower.multi.stats().installs, 1);

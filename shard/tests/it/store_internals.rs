@@ -3,7 +3,7 @@
 use crate::cluster::{MS, addr, get};
 use bytes::Bytes;
 use floe_raft::Mark;
-use floe_shard::output::Output;
+use floe_shard::testing::{Request, Turns};
 use floe_shard::*;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -96,11 +96,11 @@ impl Core {
     }
 
     /// Runs turns until no work is left, and returns the output of each.
-    fn turns(&mut self) -> Vec<Output> {
+    fn turns(&mut self) -> Vec<Turns> {
         let mut outputs = Vec::new();
         while self.multi.has_work() {
-            let mut out = Output::default();
-            self.multi.collect(self.now, &mut out);
+            let mut out = Turns::default();
+            out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             outputs.push(out);
         }
@@ -110,7 +110,7 @@ impl Core {
     /// Returns the answer if there is one without a turn.
     fn submit(&mut self, request: Request) -> Option<Answer> {
         self.now += 1;
-        self.multi.submit(self.now, RequestId(self.now), request).err()
+        request.submit(&mut self.multi, self.now, RequestId(self.now)).err()
     }
 
     fn put(&mut self, position: usize, key: &[u8], len: usize) {
@@ -119,7 +119,7 @@ impl Core {
     }
 }
 
-fn answers_per_turn(outputs: &[Output]) -> Vec<usize> {
+fn answers_per_turn(outputs: &[Turns]) -> Vec<usize> {
     outputs.iter().map(|out| out.answers.len()).filter(|&answers| answers > 0).collect()
 }
 

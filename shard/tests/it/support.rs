@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "scenarios are tests, also where a planted bug runs them")]
 
+use floe_shard::testing::{Request, Turns};
 use std::assert_matches;
 
 use crate::S1;
@@ -13,13 +14,13 @@ use floe_shard::{Event, *};
 
 /// Returns a cluster in which all replicas are idle.
 pub fn idle_cluster(members: usize, shards: u32) -> Cluster {
-    let mut cluster = Cluster::supporting(members, shards);
+    let mut cluster = Cluster::with_members(members, shards);
     await_idle(&mut cluster);
     cluster
 }
 
 fn await_idle(cluster: &mut Cluster) {
-    let is_idle = |multi: &MultiRaft| multi.quiet_replicas() == multi.shards().count();
+    let is_idle = |multi: &MultiRaft| multi.idle_replicas() == multi.shards().count();
     cluster.run(100);
     cluster.run_until("idle", |cluster| {
         cluster.now % (50 * MS) == 0 && cluster.nodes.iter().all(|node| is_idle(&node.multi))
@@ -219,8 +220,8 @@ fn releases_queued_for_calls_to_absent_replicas_are_bounded() {
     let call = |shard| GroupBeatReply { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
     let releases_after = |cluster: &mut Cluster, shards: std::ops::Range<u64>| {
         let beat_reply = Some(BeatReply { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
-        let batch = PeerBatch { beat_reply, ..PeerBatch::default() };
-        cluster.nodes[leader].multi.receive(cluster.now, addr(follower), batch);
+        let mut batch = PeerBatch { beat_reply, ..PeerBatch::default() };
+        cluster.nodes[leader].multi.receive(cluster.now, addr(follower), &mut batch);
         let mut released = std::collections::BTreeSet::new();
         for _ in 0..1000 {
             cluster.turn();
@@ -391,11 +392,11 @@ fn release_is_not_sent_before_leaders_turn() {
     let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![reply] });
     let now = cluster.now + 30 * MS;
     let multi = &mut cluster.nodes[leader].multi;
-    multi.receive(now, addr(follower), PeerBatch { beat_reply, ..PeerBatch::default() });
+    multi.receive(now, addr(follower), &mut PeerBatch { beat_reply, ..PeerBatch::default() });
     let mut releases_at = |now, has_turn: bool| {
         multi.tick(now);
         if has_turn {
-            multi.collect(now, &mut Output::default());
+            Turns::default().run(multi, now);
         }
         let mut sent = false;
         multi.take_support(|_, message| sent |= has_releases(&message));
@@ -414,7 +415,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let multi = &mut cluster.nodes[leader].multi;
     // The response arrives late from a second core of the follower's node, and that core has promised nothing.
     let second = CoreAddr { core: 1, ..addr(follower) };
-    multi.supporting_peer_up(now, second, 1);
+    multi.peer_up(now, second, 1);
     let mut boot = None;
     multi.take_support(|_, message| boot = Some(message.boot));
     let boot = boot.unwrap();
@@ -431,7 +432,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
     let groups = vec![GroupBeatReply { shard: S1, from, to, term, read_round: 0, stamp }];
     let beat_reply = Some(BeatReply { boot_epoch: 1, groups });
-    multi.receive(now + 1, second, PeerBatch { beat_reply, ..PeerBatch::default() });
+    multi.receive(now + 1, second, &mut PeerBatch { beat_reply, ..PeerBatch::default() });
     let mut confirmed = multi.raft(S1).unwrap().confirmed_followers();
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }
@@ -452,8 +453,9 @@ fn leader_without_lease_validates_no_lock_and_resumes_no_pause() {
                 request,
             )
             .unwrap();
-        multi.collect(now, &mut Output::default());
-        multi.take_events().pop()
+        let mut out = Turns::default();
+        out.run(multi, now);
+        out.events.pop()
     };
     let reader = 1;
     let span = Span::Key("a".into());

@@ -1,17 +1,14 @@
 //! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
 use super::{aligned, example_descriptor};
-use floe_core::op::{HeldView, HolderRequest, Op, QueueEntry, Transact};
+use floe_core::op::{Envelope, HeldView, HolderRequest, Op, OpClass, QueueEntry, Reply, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
-use floe_core::protocol::transaction::{
-    Failure, QueuedTransact, TransactionMessage, TransactionReply, TransactionRequest,
-};
 use floe_shard::transaction::{
     Access, Change, Check, Claim, Cleanup, LeaderValidatedRange, Page, Pages, Part, Reads, Span, Ticket,
     Token, TransactionId, TransactionStep,
 };
-use floe_shard::{LeaderReply, LeaderRequest, split_head};
+use floe_shard::{LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId, split_head};
 use rkyv::rancor;
 
 /// Parses the input both as the payload of a commit step and as the body of a control frame.
@@ -20,25 +17,28 @@ pub fn run(bytes: &[u8]) {
         assert_eq!(TransactionStep::decode(&payload_of(&step)), Some(step), "a step does not round-trip");
     }
     let Ok(ControlMessage::Transactions(messages)) = ControlMessage::decode(&aligned(bytes)) else { return };
-    for message in messages {
-        match &message {
-            TransactionMessage::Request(_, _, TransactionRequest::Transact(transact)) => commit(transact),
-            TransactionMessage::Request(_, _, TransactionRequest::Snapshot { spans, .. }) => {
+    for envelope in messages.into_iter().map(Envelope::from) {
+        match &envelope {
+            Envelope::Request { op: Op::Transact(transact, _), .. } => commit(transact),
+            Envelope::Request { op: Op::Snapshot { spans, .. }, .. } => {
                 for span in spans.iter() {
                     clip(span);
                 }
             }
-            TransactionMessage::Request(_, _, TransactionRequest::Leader(_, request))
+            Envelope::Request { op: Op::Leader(_, request), .. }
                 if let LeaderRequest::Read { span, .. } = &**request =>
             {
                 clip(span)
             }
-            TransactionMessage::Request(_, _, TransactionRequest::TransactQueued(both)) => commit(&both.0),
-            TransactionMessage::Request(_, _, request) => drop(Op::from(request.clone())),
             _ => {}
         }
-        let again = ControlMessage::decode(&aligned(&body_of(message.clone())));
-        assert_eq!(again, Ok(ControlMessage::Transactions(vec![message])), "a message does not round-trip");
+        let again = ControlMessage::decode(&aligned(&body_of(envelope.clone())));
+        let Ok(ControlMessage::Transactions(again)) = again else { panic!("{envelope:?} became {again:?}") };
+        assert_eq!(
+            Vec::from_iter(again.into_iter().map(Envelope::from)),
+            [envelope],
+            "it does not round-trip"
+        );
     }
 }
 
@@ -64,8 +64,8 @@ fn payload_of(step: &TransactionStep) -> Vec<u8> {
     split_head(&step.encode(1, None)).expect("a command has a head").1.to_vec()
 }
 
-fn body_of(message: TransactionMessage) -> Vec<u8> {
-    ControlMessage::Transactions(vec![message]).encode().expect("it fits a frame").split_off(HEADER_LEN)
+fn body_of(envelope: Envelope) -> Vec<u8> {
+    Envelope::encode(vec![envelope]).concat().split_off(HEADER_LEN)
 }
 
 pub(super) fn examples() -> Vec<Vec<u8>> {
@@ -85,7 +85,8 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let id = TransactionId { coordinator: 1, serial: (2, 3) };
     let span = || Span::Range(a(), "".into());
     let lock = rkyv::from_bytes::<Token, rancor::Error>(&aligned(&[1; 16])).expect("a token is two numbers");
-    let leader = |request| TransactionRequest::Leader((1, 2), std::sync::Arc::new(request));
+    let leader =
+        |request| Op::Leader(Route { shard: ShardId(1), range_epoch: 2 }, std::sync::Arc::new(request));
     let ticket = Ticket { number: 1, call: 2 };
     let spans = vec![(span(), Access::Write)];
     let validated_range =
@@ -93,19 +94,13 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let vouched =
         Transact { batch: Part { checks: vec![validated_range], ..part() }, primary: a(), stamp: None };
     let requests = [
-        TransactionRequest::TransactQueued(
-            QueuedTransact(vouched.into(), QueueEntry { ticket, has_joined: true }).into(),
-        ),
+        Op::Transact(vouched.into(), Some(QueueEntry { ticket, has_joined: true })),
         leader(LeaderRequest::ReadMany(Reads { spans: spans.clone(), ..Reads::default() }.into())),
         leader(LeaderRequest::Claim(Claim { ticket, spans, reads: part().checks })),
-        TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into()),
-        TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }.into()),
-        TransactionRequest::Snapshot {
-            accepts_list: false,
-            spans: vec![span(), Span::Key(long())],
-            backup: Some(7),
-        },
-        TransactionRequest::Holder(1, HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
+        Op::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into(), None),
+        Op::Transact(Transact { batch: plain, primary: long(), stamp: None }.into(), None),
+        Op::Snapshot { accepts_list: false, spans: vec![span(), Span::Key(long())], backup: Some(7) },
+        Op::Holder(NodeId(1), HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
         leader(LeaderRequest::Read { reader: 5, lock: Some(lock), span: span(), limit: 9, reverse: true }),
         leader(LeaderRequest::Pause { spans: vec![span()], limit_ns: 9, snapshot: 7, is_for_backup: true }),
         leader(LeaderRequest::Cleanup(Cleanup::CheckStatus { id, key: a() })),
@@ -113,11 +108,11 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
     let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
     let results = [
-        Ok(TransactionReply::Leader(LeaderReply::Pages(Pages::without_age(vec![page.clone()])))),
-        Ok(TransactionReply::Leader(LeaderReply::Page(page))),
-        Ok(TransactionReply::Snapshot(7, vec![view])),
-        Err(Failure::WrongEpoch(example_descriptor().encode())),
-        Err(Failure::Denied("the role lacks a right".into())),
+        Reply::Leader(LeaderReply::Pages(Pages::without_age(vec![page.clone()])).into()),
+        Reply::Leader(LeaderReply::Page(page).into()),
+        Reply::Snapshot((7, vec![view]).into()),
+        Reply::Refused(Refusal::WrongEpoch { descriptor: example_descriptor().into() }),
+        Reply::Refused(Refusal::Denied { reason: "the role lacks a right".into() }),
     ];
     let steps = [
         TransactionStep::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
@@ -134,7 +129,11 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         TransactionStep::Cleanup(Cleanup::Forget(vec![id; 2])),
         TransactionStep::Cleanup(Cleanup::CommitAll(vec![id; 2])),
     ];
-    let requests = requests.into_iter().map(|request| TransactionMessage::Request(1, 2, request));
-    let messages = requests.chain(results.map(|result| TransactionMessage::Reply(1, result)));
+    let requests = requests.into_iter().map(|op| Envelope::Request { id: 1, remaining_ns: 2, op });
+    let messages = requests.chain(results.map(|reply| Envelope::Response {
+        id: 1,
+        class: OpClass::Coordination,
+        reply,
+    }));
     messages.map(body_of).chain(steps.iter().map(payload_of)).collect()
 }

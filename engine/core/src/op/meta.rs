@@ -1,5 +1,5 @@
 //! The results of requests to the placement driver, and their conversion to and from `Reply`. The archived layout
-//! is part of protocol 6.
+//! is on the wire.
 
 use super::{NODE_STOPPED, Reply};
 use crate::placement::MetaReply;
@@ -45,13 +45,14 @@ impl Reply {
     pub fn into_meta(self) -> MetaResult {
         Err(match self {
             Self::Meta(result) => return *result,
-            Self::Refused(Refusal::NoSuchShard { .. }) => ControlError::NoMetaShard,
+            Self::Refused(Refusal::NoSuchShard { .. } | Refusal::AskAnother { .. }) => {
+                ControlError::NoMetaShard
+            }
             Self::Refused(Refusal::NotLeader { leader }) => {
                 ControlError::NotLeader(leader.map(|node| node.0))
             }
             Self::Refused(Refusal::Unavailable { reason }) => ControlError::Unavailable(reason),
             Self::Refused(Refusal::Stopped) => ControlError::Unavailable(NODE_STOPPED.into()),
-            Self::Refused(Refusal::Disabled { reason }) => ControlError::Refused(reason),
             Self::Refused(Refusal::Denied { reason }) => ControlError::Denied(reason),
             Self::Refused(Refusal::Busy(reason)) => ControlError::Unanswered(reason.to_string()),
             _ => ControlError::Unanswered(ControlError::NO_LEADER.into()),

@@ -1,8 +1,8 @@
 //! The payloads of the ops for transactions and snapshots. The archived layouts are part of the protocol.
 
-use floe_shard::LeaderRequest;
 use floe_shard::ownership::MergeRequest;
-use floe_shard::transaction::{Check, Cleanup, Part, SmallBytes, Span, Ticket};
+use floe_shard::transaction::{Check, Cleanup, Part, STEP_VERSION, SmallBytes, Span, Ticket};
+use floe_shard::{CommandHead, LeaderRequest, Refusal};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// An atomic batch whose keys may span shards.
@@ -35,9 +35,9 @@ pub enum HolderRequest {
     ListCheckpoints(u128),
     /// Drops these checkpoints of a backup, or all of them if the list is `None`.
     DropCheckpoints(u128, Option<Vec<u64>>),
-    /// Reports that the snapshot's client is still alive. Since protocol 7.
+    /// Reports that the snapshot's client is still alive.
     Renew(u128),
-    /// Replaces a snapshot with several new ones, each holding some of its views. Since protocol 7.
+    /// Replaces a snapshot with several new ones, each holding some of its views.
     Share(u128, Vec<(u128, Vec<u64>)>),
 }
 
@@ -71,5 +71,17 @@ pub(super) fn size_of_leader_request(request: &LeaderRequest) -> usize {
         LeaderRequest::Changes(request) => request.spans().map(Span::size).sum(),
         LeaderRequest::Propose(_, command) => command.len(),
         _ => 0,
+    }
+}
+
+/// Why a client may not send a request.
+pub const NODES_ONLY_REASON: &str = "only a node may send the steps of a commit or of a snapshot";
+
+/// Rejects a client's command if it is an internal step of a commit. Otherwise a client could abort a part of
+/// someone else's transaction.
+pub fn reject_internal_step(command: &[u8]) -> Result<(), Refusal> {
+    match CommandHead::version_of(command) {
+        STEP_VERSION.. => Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() }),
+        _ => Ok(()),
     }
 }

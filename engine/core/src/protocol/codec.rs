@@ -1,6 +1,6 @@
 //! The encoding of frames.
 //!
-//! Between two cores, a frame carries one of three things: a [`PeerBatch`] with everything that one core has for
+//! Between two cores, a frame carries one of three things: a [`Batch`] with everything that one core has for
 //! the other in one turn, a heartbeat and a response (`support.rs`), or a control message. Between a client and a
 //! node, it carries a batch of requests or responses, an [`Info`], or a control message.
 //!
@@ -64,15 +64,15 @@ pub use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
 pub use decode::peer::decode;
 pub(crate) use decode::peer::{BatchPart, read_parts};
 pub use decode::{busy_reason, unknown_reason};
-pub use encode::{Encoder, encode, encode_for_peer};
+pub use encode::{Encoder, encode, encode_batch, encode_for_peer};
 pub use floe_wal::COPY_BYTES_MAX;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
 pub use pieces::{PIECE_BYTES, PeerHead, cut, parse_peer_header};
 pub use plain::{PlainAnswer, PlainFrames, PlainRequest, UnlockedGet};
 pub use support::{decode_support, encode_support};
 
+use crate::op::Envelope;
 use bytes::Bytes;
-#[cfg(doc)]
 use floe_shard::peer::PeerBatch;
 
 /// The size of a frame's header, in bytes.
@@ -96,6 +96,22 @@ const PROLOGUE_LEN: usize = 8;
 
 const _: () = assert!(HEADER_LEN.is_multiple_of(16), "header and body share a buffer when sent");
 const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize, "lengths on the wire are 32 bits");
+
+/// The content of a batch frame.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch {
+    /// The traffic between replicas.
+    pub replicas: PeerBatch,
+    /// The ops of `OpClass::Shard` and their replies, in order.
+    pub envelopes: Vec<Envelope>,
+}
+
+impl Batch {
+    /// Whether it has neither.
+    pub fn is_empty(&self) -> bool {
+        self.replicas.is_empty() && self.envelopes.is_empty()
+    }
+}
 
 /// An encoded frame, as a sequence of buffers to be written back to back.
 #[derive(Clone, Debug, Default)]
@@ -172,7 +188,7 @@ pub enum CodecError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A `PeerBatch` of Raft messages, requests and responses.
+    /// A [`Batch`] of Raft messages, requests and responses.
     Batch = 0,
     /// An [`Info`]. Only used between a client and a node.
     Info = 1,

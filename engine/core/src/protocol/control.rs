@@ -12,12 +12,14 @@
 
 pub mod check;
 mod driver_kind;
+mod holdings;
 pub mod listing;
 pub mod node_metrics;
 mod tls;
 
 pub use crate::op::{ControlError, MetaResult};
 pub use driver_kind::DriverKind;
+pub use holdings::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use tls::{CertificateInfo, TrustInfo};
 
 use self::check::{CheckReply, CheckStep};
@@ -28,7 +30,7 @@ use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
 use crate::placement::{MetaReply, MetaRequest};
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
-use crate::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey, TransactionMessage};
+use crate::protocol::transaction::TransactionMessage;
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -4,27 +4,18 @@
 //! `Prepare` and `Commit` have no message here. They are commands, and are sent as ordinary writes unless they have
 //! a ticket.
 
-use crate::op::{HeldView, HolderRequest, OP_BYTES, Op, QueueEntry, Reply, Transact};
+use crate::error::explain;
+use crate::op::{Envelope, HeldView, HolderRequest, NODE_STOPPED, Op, OpClass, QueueEntry, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
-use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
-use floe_os::environment::len_limit;
 use floe_raft::Nanos;
-use floe_shard::transaction::{STEP_VERSION, Span};
+use floe_shard::transaction::Span;
 use floe_shard::{
-    BusyReason, CommandHead, Descriptor, LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId,
-    UnknownReason,
+    BusyReason, Descriptor, LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId, UnknownReason,
 };
 use rkyv::with::Unshare;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
-
-/// No more messages are added to a frame once it has this size.
-const FRAME_BYTES: usize = 1 << 20;
-/// The fixed overhead that is charged for a message, in addition to its keys and values.
-const MESSAGE_BYTES: usize = 128;
-
-pub const NODES_ONLY_REASON: &str = "only a node may send the steps of a commit or of a snapshot";
 
 /// A request that belongs to a transaction or a snapshot.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -38,7 +29,7 @@ pub enum TransactionRequest {
     Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
     /// A request about the views that this node holds.
     Holder(u64, HolderRequest),
-    /// `Transact` with a ticket. Since protocol 7.
+    /// `Transact` with a ticket.
     TransactQueued(Box<QueuedTransact>),
 }
 
@@ -78,8 +69,8 @@ pub enum Failure {
     Denied(String),
     /// A permanent rejection.
     Refused(String),
-    /// Transactions are not enabled in the cluster, so no other node would accept the request either.
-    Disabled(String),
+    /// No supported release sends this.
+    Retired(String),
     Unknown(u8),
 }
 
@@ -91,44 +82,6 @@ pub type TransactionResult = Result<TransactionReply, Failure>;
 pub enum TransactionMessage {
     Request(u64, Nanos, TransactionRequest),
     Reply(u64, TransactionResult),
-}
-
-/// A key that a transaction has kept locked for an unusually long time.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LockedKey {
-    /// The locked key, or the start of a locked range.
-    pub key: Bytes,
-    /// The shard that owns the key.
-    pub shard: u64,
-    /// The shard that must respond before the lock can be released. That is the transaction's primary shard, except
-    /// for a key in the primary itself, which waits for another shard of the transaction.
-    pub waits_for: u64,
-    /// A lower bound on how long the key has been locked.
-    pub age: std::time::Duration,
-}
-
-/// A key on which transactions are waiting for each other.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ContendedKey {
-    /// The key, or the start of a range.
-    pub key: Bytes,
-    /// How often a request had to wait for it in the last 5 to 10 s.
-    pub waits: u64,
-}
-
-/// The checkpoints that a node keeps on disk for an unfinished backup.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct HeldCheckpoints {
-    /// The number of checkpoints. Each is the state of one shard.
-    pub count: u64,
-    /// The time since the backup last asked for them, or since the node started. A running backup asks every few
-    /// seconds.
-    pub unused_for: std::time::Duration,
-    /// The time until the node drops them, unless the backup continues.
-    pub dropped_in: std::time::Duration,
 }
 
 impl From<TransactionRequest> for Op {
@@ -147,22 +100,10 @@ impl From<TransactionRequest> for Op {
     }
 }
 
-impl TransactionReply {
-    /// The size of the reply's rows or lists, or 0 if it has none.
-    pub fn size(&self) -> usize {
-        match self {
-            Self::Leader(reply) => reply.row_bytes(),
-            Self::View(view) => view.span.size(),
-            Self::Snapshot(_, views) => views.iter().map(|view| 32 + view.span.size()).sum(),
-            Self::Checkpoints(all) => size_of_val(&all[..]),
-            Self::Done | Self::ConditionFailed(_) => 0,
-        }
-    }
-}
-
-pub(super) fn result_of(reply: Reply) -> TransactionResult {
+fn result_of(reply: Reply) -> TransactionResult {
     match reply {
-        Reply::Written { .. } | Reply::Done => Ok(TransactionReply::Done),
+        Reply::Written { version } => Ok(TransactionReply::Leader(LeaderReply::Written(version))),
+        Reply::Done => Ok(TransactionReply::Done),
         Reply::ConditionFailed { condition } => Ok(TransactionReply::ConditionFailed(condition)),
         Reply::Leader(reply) => Ok(TransactionReply::Leader(*reply)),
         Reply::View(view) => Ok(TransactionReply::View(*view)),
@@ -179,6 +120,7 @@ impl From<TransactionResult> for Reply {
         match result {
             Ok(TransactionReply::Done) => Self::Done,
             Ok(TransactionReply::ConditionFailed(condition)) => Self::ConditionFailed { condition },
+            Ok(TransactionReply::Leader(LeaderReply::Written(version))) => Self::Written { version },
             Ok(TransactionReply::Leader(reply)) => Self::Leader(reply.into()),
             Ok(TransactionReply::View(view)) => Self::View(view.into()),
             Ok(TransactionReply::Snapshot(id, views)) => Self::Snapshot((id, views).into()),
@@ -188,24 +130,15 @@ impl From<TransactionResult> for Reply {
     }
 }
 
-/// Rejects a client's command if it is an internal step of a commit. Otherwise a client could abort a part of
-/// someone else's transaction.
-pub fn reject_internal_step(command: &[u8]) -> Result<(), Refusal> {
-    match CommandHead::version_of(command) {
-        STEP_VERSION.. => Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() }),
-        _ => Ok(()),
-    }
-}
-
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason as u8),
-            Refusal::Disabled { reason } => Self::Disabled(reason),
+            Refusal::Merging => Self::Busy(BusyReason::MemberChange as u8),
             Refusal::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
             Refusal::Overwritten => Self::NotLeader(None),
             Refusal::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),
-            Refusal::NoSuchShard { shard } => Self::NoSuchShard(shard.0),
+            Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => Self::NoSuchShard(shard.0),
             Refusal::Locked { .. } => Self::Locked,
             Refusal::Aborted => Self::Aborted,
             Refusal::Forgotten { horizon } => Self::Forgotten(horizon),
@@ -213,7 +146,14 @@ impl From<Refusal> for Failure {
             Refusal::Unavailable { reason } => Self::Unavailable(reason),
             Refusal::Denied { reason } => Self::Denied(reason),
             Refusal::BadCommand { reason } => Self::Refused(reason),
-            other => Self::Refused(format!("{other:?}")),
+            Refusal::Stopped => Self::Unavailable(NODE_STOPPED.into()),
+            // No op of this class is rejected for these reasons.
+            Refusal::OutOfRange { .. }
+            | Refusal::NotAMember { .. }
+            | Refusal::TooStale { .. }
+            | Refusal::ViewGone
+            | Refusal::BadChange { .. }
+            | Refusal::SpansShards { .. } => Self::Refused(explain(&refusal)),
         }
     }
 }
@@ -232,8 +172,7 @@ impl Failure {
             Self::Aborted => Refusal::Aborted,
             Self::Forgotten(horizon) => Refusal::Forgotten { horizon },
             Self::DeadlinePassed => Refusal::DeadlinePassed,
-            Self::Disabled(reason) => Refusal::Disabled { reason },
-            Self::Unavailable(reason) => Refusal::Unavailable { reason },
+            Self::Unavailable(reason) | Self::Retired(reason) => Refusal::Unavailable { reason },
             Self::Denied(reason) => Refusal::Denied { reason },
             Self::Refused(reason) => Refusal::BadCommand { reason },
             Self::Unknown(reason) => {
@@ -244,27 +183,40 @@ impl Failure {
 }
 
 impl TransactionMessage {
-    /// The size that byte budgets charge for the message.
-    pub(crate) fn size(&self) -> usize {
-        match self {
-            Self::Request(_, _, request) => MESSAGE_BYTES + Op::from(request.clone()).size() - OP_BYTES,
-            Self::Reply(_, Err(Failure::WrongEpoch(descriptor))) => MESSAGE_BYTES + descriptor.len(),
-            Self::Reply(_, reply) => MESSAGE_BYTES + reply.as_ref().map_or(0, TransactionReply::size),
-        }
+    /// Converts an envelope of `OpClass::Coordination`.
+    pub(super) fn of(envelope: Envelope) -> Self {
+        let (id, remaining_ns, op) = match envelope {
+            Envelope::Request { id, remaining_ns, op } => (id, remaining_ns, op),
+            Envelope::Response { id, reply, .. } => return Self::Reply(id, result_of(reply)),
+        };
+        let request = match op {
+            Op::Leader(route, request) => {
+                TransactionRequest::Leader((route.shard.0, route.range_epoch), request)
+            }
+            Op::Transact(transact, Some(queue_entry)) => {
+                TransactionRequest::TransactQueued(QueuedTransact(transact, queue_entry).into())
+            }
+            Op::Transact(transact, None) => TransactionRequest::Transact(transact),
+            Op::Snapshot { spans, backup, accepts_list } => {
+                TransactionRequest::Snapshot { accepts_list, spans, backup }
+            }
+            Op::Holder(node, request) => TransactionRequest::Holder(node.0, request),
+            other => unreachable!("an op of class {:?} in a transaction frame", other.class()),
+        };
+        Self::Request(id, remaining_ns, request)
     }
+}
 
-    /// Groups messages so that each group fits into a frame.
-    pub fn group(messages: Vec<Self>) -> impl Iterator<Item = ControlMessage> {
-        let mut messages = messages.into_iter();
-        std::iter::from_fn(move || {
-            let mut bytes = 0;
-            let is_last = |message: &Self| {
-                bytes += message.size();
-                bytes >= len_limit(FRAME_BYTES)
-            };
-            let count = messages.as_slice().iter().position(is_last).map_or(messages.len(), |at| at + 1);
-            (count > 0).then(|| ControlMessage::Transactions(messages.by_ref().take(count).collect()))
-        })
+impl From<TransactionMessage> for Envelope {
+    fn from(message: TransactionMessage) -> Self {
+        match message {
+            TransactionMessage::Request(id, remaining_ns, request) => {
+                Self::Request { id, remaining_ns, op: request.into() }
+            }
+            TransactionMessage::Reply(id, result) => {
+                Self::Response { id, class: OpClass::Coordination, reply: result.into() }
+            }
+        }
     }
 }
 

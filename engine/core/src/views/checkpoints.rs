@@ -6,7 +6,7 @@
 //! of the last use is saved with the files, so a restart does not make such a backup look alive again.
 
 use super::MaintenanceError;
-use crate::protocol::transaction::HeldCheckpoints;
+use crate::protocol::control::HeldCheckpoints;
 use floe_raft::Nanos;
 use floe_shard::StateView;
 use parking_lot::Mutex;

@@ -36,7 +36,7 @@ pub const HELD_NS_MAX: Nanos = 30_000_000_000;
 pub fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Op {
     let [start, end] = [const { Bytes::from_static(b"\0") }; 2];
     let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
-    Op::Read { shard, range_epoch, query, consistency: Consistency::Linearizable, is_keys_only: false }
+    Op::Read { shard, range_epoch, query, consistency: Consistency::Linearizable }
 }
 
 /// The views that a node holds for scans, snapshots and backups.

@@ -516,7 +516,7 @@ impl Open {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use floe_shard::output::Output;
+
     use floe_shard::{CoreAddr, MemoryStore, RequestId, ShardConfig, encode_put, pre_split};
     use std::ops::Range;
 
@@ -534,9 +534,9 @@ mod tests {
 
     fn run(multi: &mut MultiRaft, times: Range<Nanos>) {
         for now in times {
-            let mut output = Output::default();
+            let mut output = floe_shard::testing::Turns::default();
             multi.tick(now);
-            multi.collect(now, &mut output);
+            output.run(multi, now);
             multi.persisted(&output.persists);
         }
     }
@@ -559,13 +559,7 @@ mod tests {
 
     fn request() -> Op {
         let query = Query::Get { key: Bytes::from_static(b"a") };
-        Op::Read {
-            shard: SHARD,
-            range_epoch: 1,
-            query,
-            consistency: Consistency::Linearizable,
-            is_keys_only: false,
-        }
+        Op::Read { shard: SHARD, range_epoch: 1, query, consistency: Consistency::Linearizable }
     }
 
     fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Reply> {

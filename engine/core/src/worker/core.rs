@@ -28,6 +28,7 @@ use super::peers::connections::{self, Connections};
 use super::peers::inbox::{Inbox, receive};
 use super::peers::outbox::PeerOutbox;
 use super::replicas::checks;
+use super::replicas::events;
 use super::replicas::promise::{DurablePromise, wanted_promise_ns};
 use super::replicas::repairs;
 use super::replicas::sink::EncodingSink;
@@ -35,7 +36,6 @@ use super::replicas::snapshots::Snapshots;
 use super::replicas::transactions;
 use super::routing::Router;
 use super::routing::requests::Origin;
-use super::shard_log;
 use super::startup::bootstrap::Bootstrap;
 use super::startup::restore;
 use super::startup::settle::Settling;
@@ -43,16 +43,15 @@ use super::startup::start::FoundAtStart;
 use super::stopping::Stopping;
 use crate::boot_record::BootRecord;
 use crate::metrics::{add, set};
-use crate::op::Reply;
 use crate::protocol::codec;
 use crate::protocol::control::ControlMessage;
-use crate::seam::{BackgroundTask, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
+use crate::seam::{CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
 use crate::tuning::CoreTuning;
 use floe_os::{log_throttle, throttled};
 use floe_raft::Nanos;
-use floe_shard::output::{Output, PersistToken, RefusedMessage};
+use floe_shard::output::{Output, PersistToken};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{CoreAddr, Event, MultiRaft, NodeId, ShardId};
+use floe_shard::{CoreAddr, MultiRaft, NodeId, ShardId};
 use floe_wal::disk::{DiskResult, OpId, OpOwner};
 use floe_wal::{FrameSeq, Wal};
 use std::collections::VecDeque;
@@ -254,7 +253,7 @@ impl Core {
     /// Registers a new connection.
     pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
         self.shared.connections.on_up(peer, cores);
-        self.shared.multi.supporting_peer_up(now, peer, cores);
+        self.shared.multi.peer_up(now, peer, cores);
         self.housekeeping_at = now;
     }
 
@@ -427,69 +426,29 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         let output = &mut self.output;
         backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
-        cx.multi.collect_into(now, output, &mut EncodingSink { wal: cx.wal, outbox: cx.outbox });
+        cx.multi.collect(now, output, &mut EncodingSink { wal: cx.wal, outbox: cx.outbox });
 
         // Publish the new views before anything else leaves. A writer that gets its response must be able to read
         // its write, and a lease must stop being served before a vote or a transfer ends it.
         cx.config.cells.refresh_all(&output.turned, cx.multi);
-        splits::dispatch_split_events(&self.bootstrap, cx);
+        if !output.events.is_empty() {
+            splits::dispatch_split_events(&mut output.events, &self.bootstrap, cx);
+        }
 
         hold_back(&mut self.held, output, cx.wal);
-        while let Some((peer, batch)) = output.sends.pop_first() {
+        while let Some((peer, batch)) = output.heartbeats.pop_first() {
             cx.outbox.send_batch(peer, batch);
         }
         self.router.dispatch_answers(&mut output.answers, cx);
-        dispatch_events(&mut self.router, cx);
 
         if !output.leaders.is_empty() {
             gauges::record_leaders(&output.leaders, cx);
             self.router.unpark_after_split(&output.leaders, cx);
             output.leaders.clear();
         }
-        for shard in cx.multi.take_destroyed() {
-            cx.config.metrics.change_leaders().remove(&shard);
-        }
-        if output.has_rare_work() {
-            self.start_rare_work(now, effects);
-        }
-    }
-
-    /// Starts the snapshots and jobs of this turn's output, and creates the replicas that it asks for.
-    #[cold]
-    fn start_rare_work(&mut self, now: Nanos, effects: &mut Effects) {
-        let cx = &mut self.shared.at(now, effects);
-        let output = &mut self.output;
-        for save in output.dump_saves.drain(..) {
-            self.snapshots.save(save, cx.multi, &mut cx.effects.disk);
-        }
-        for read in output.dump_reads.drain(..) {
-            self.snapshots.read(read, &mut cx.effects.disk);
-        }
-        for job in output.jobs.drain(..) {
-            self.snapshots.run(job, false, &mut cx.effects.disk);
-        }
-        for job in output.stagings.drain(..) {
-            self.snapshots.run(job, true, &mut cx.effects.disk);
-        }
-        for remove in output.dump_removes.drain(..) {
-            self.snapshots.remove(remove, &mut cx.effects.disk);
-        }
-
-        // A node creates no replica until it has decided whether to bootstrap. Dropping the request is safe,
-        // because the leader repeats it.
-        if !self.bootstrap.is_decided() {
-            output.creates.clear();
-        }
-        for descriptor in output.creates.drain(..) {
-            let machine = cx.config.machine(descriptor.shard);
-            cx.multi.create(now, descriptor, machine);
-        }
-
-        for RefusedMessage { peer, shard, from, why } in output.refused.drain(..) {
-            throttled!(
-                WARN, "rejected an invalid message; the peer may be faulty",
-                node = cx.config.me.node.0, shard = shard.0, peer = peer.node.0, replica = from.get(), reason = %why
-            );
+        if !output.events.is_empty() {
+            let events = std::mem::take(&mut output.events);
+            events::dispatch(events, &mut self.router, &mut self.snapshots, &self.bootstrap, cx);
         }
     }
 
@@ -567,44 +526,6 @@ impl Core {
             }
         }
     }
-}
-
-/// Dispatches the replicas' events. Called in each turn, after the views have been published.
-fn dispatch_events(router: &mut Router, cx: &mut Context) {
-    let mut absorbs = Vec::new();
-    let mut recoveries = Vec::new();
-    for event in cx.multi.take_events() {
-        match event {
-            Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
-            Event::Resumed(id, resumed) => {
-                let Some(shard) = router.requests().get(id).map(|pending| pending.op.shard()) else {
-                    continue;
-                };
-                router.finish(id, transactions::hold_view(shard, *resumed, cx).into(), cx);
-            }
-            Event::EntriesLost(shard, peer) => {
-                add(&cx.config.metrics.follower_log_losses, 1);
-                throttled!(
-                    WARN,
-                    "a follower has lost entries that it had acknowledged; resending them. Check its disk",
-                    node = cx.config.me.node.0,
-                    shard = shard.0,
-                    peer = peer.node.0
-                );
-            }
-            Event::Activity(activity) => shard_log::log_activity(cx.config.me.node, *activity),
-            Event::Recover(recovery) => recoveries.push(recovery),
-            Event::Frozen(frozen) => absorbs.push(BackgroundTask::Absorb(*frozen)),
-            Event::Checked(state) => match cx.config.cells.checks.offer(*state) {
-                Ok(()) => add(&cx.config.metrics.replicas_checked, 1),
-                Err(rows) => cx.multi.free(Vec::from_iter(rows)),
-            },
-        }
-    }
-    if !recoveries.is_empty() {
-        cx.effects.tasks.push(BackgroundTask::Recover(recoveries));
-    }
-    cx.effects.tasks.extend(absorbs);
 }
 
 /// Holds back the output that must wait until all records appended so far are durable. Turns that wait for the same

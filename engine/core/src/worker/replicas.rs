@@ -9,6 +9,7 @@
 //! | `checks`, `repairs` | takes part in finding corrupt replicas, and in repairing them |
 
 pub(super) mod checks;
+pub(super) mod events;
 pub(super) mod promise;
 pub(super) mod repairs;
 pub(super) mod sink;

@@ -30,9 +30,9 @@ use super::context::Context;
 use super::replicas::repairs;
 use crate::expiry::LeaderSweeps;
 use crate::metrics::{CoreMetrics, add, set};
+use crate::op::Envelope;
 use crate::op::{Op, OpClass, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
-use crate::protocol::ops::Message;
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
 use crate::tuning::CoreMemory;
 use bytes::Bytes;
@@ -421,7 +421,8 @@ impl Router {
 
         pending.place = RequestState::Forwarded(peer);
         add(&cx.config.metrics.forwarded, u64::from(op.class() == OpClass::Shard));
-        cx.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(cx.now), op));
+        let remaining_ns = pending.deadline.saturating_sub(cx.now);
+        cx.outbox.send_envelope(peer, Envelope::Request { id: id.0, remaining_ns, op: op.clone() });
     }
 
     /// Whether the cluster has such a shard.
@@ -541,7 +542,8 @@ impl Router {
             return;
         };
         let is_applied = matches!(answer, Reply::Written { .. } | Reply::Value(_));
-        let answer = op.keep_version(answer);
+        // A leader also proposes entries for cleanups, merges and the like, but only a command has a version.
+        let answer = if answer.version().is_some() && !op.has_side_effects() { Reply::Done } else { answer };
         // If the store or the WAL is under write pressure, delay the response to a write that was applied here.
         if is_applied
             && place == RequestState::Submitted
@@ -577,7 +579,9 @@ impl Router {
         }
         match origin {
             Origin::Local(id) => cx.effects.answers.push((id, answer)),
-            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, class, answer)),
+            Origin::Peer(peer, id) => {
+                cx.outbox.send_envelope(peer, Envelope::Response { id, class, reply: answer })
+            }
             Origin::Agent => {
                 debug_assert!(self.report_reply.is_none(), "the agent has had two reports in flight");
                 self.report_reply = Some(answer.into_meta());

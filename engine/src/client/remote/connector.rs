@@ -16,7 +16,7 @@ use floe_core::protocol::control::node_metrics::NodeMetrics;
 use floe_core::protocol::control::{
     CompactOrder, CompactionProgress, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
-use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
+use floe_core::protocol::control::{ContendedKey, HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
 use std::sync::Arc;
 use std::time::Duration;

@@ -456,7 +456,9 @@ impl IoThread {
                     ControlMessage::Transactions(messages) => {
                         let mut table = self.inner.table.lock();
                         let done = Vec::from_iter(
-                            messages.into_iter().filter_map(|message| table.on_transaction(link_id, message)),
+                            messages
+                                .into_iter()
+                                .filter_map(|message| table.on_envelope(link_id, message.into())),
                         );
                         drop(table);
                         deliver(done);

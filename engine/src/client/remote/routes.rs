@@ -22,16 +22,13 @@ use super::usage::Usage;
 use crate::mailbox::completions::CompletionAllocator;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::op::{NODE_STOPPED, OpClass, Reply};
+use floe_core::op::{Envelope, NODE_STOPPED, Op, OpClass, Reply};
 use floe_core::protocol::codec::{ClientMessage, PlainAnswer, UnlockedGet};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
-use floe_core::protocol::ops::Message;
-use floe_core::protocol::transaction::TransactionMessage;
 use floe_core::routing::routing_table::Position;
 use floe_os::throttled;
 use floe_raft::Nanos;
-use floe_shard::peer::PeerMessage;
 use floe_shard::{Descriptor, KeyRange, NodeId, Refusal, ReplicaPlace, ShardId, ShardMap, UnknownReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -198,11 +195,10 @@ impl RequestTable {
             {
                 link.used.push(shard);
             }
-            let origin = NodeId(0);
             let remaining_ns = pending.deadline.saturating_sub(now);
-            let message = |request| PeerMessage::Request { id, origin, remaining_ns, request };
+            let envelope = |op| Envelope::Request { id, remaining_ns, op };
             match &pending.call {
-                Call::Plain(call) if out.messages.is_empty() => {
+                Call::Plain(call) if !out.is_ordered => {
                     if out.plain.is_empty() {
                         out.plain.reserve(count, call.payload.len());
                     }
@@ -211,17 +207,17 @@ impl RequestTable {
                 // The section for plain requests comes first in the frame, so using it now would overtake the
                 // messages before this one.
                 Call::Plain(call) => {
-                    out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
+                    out.push(envelope(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
                 Call::Op(op, _) if let Some((get, key)) = UnlockedGet::of(op) => {
                     if out.plain.is_empty() {
                         out.plain.reserve(count, size_of::<u128>() + key.len());
                     }
                     if !out.plain.unlocked_get(id, remaining_ns, get, key) {
-                        out.push(Message::of_op(id, origin, remaining_ns, op));
+                        out.push(envelope(Op::clone(op)));
                     }
                 }
-                Call::Op(op, _) => out.push(Message::of_op(id, origin, remaining_ns, op)),
+                Call::Op(op, _) => out.push(envelope(Op::clone(op))),
             }
         }
         out
@@ -343,9 +339,8 @@ impl RequestTable {
                     let reply = key.map_or(Reply::MISMATCHED, |key| Reply::unlocked_row(key, row, age_ns));
                     done.extend(self.on_answer(link_id, id, reply));
                 }
-                other => {
-                    done.extend(other.into_message().and_then(|message| self.on_message(link_id, message)))
-                }
+                other => done
+                    .extend(other.into_envelope().and_then(|envelope| self.on_envelope(link_id, envelope))),
             }
         }
         done
@@ -356,11 +351,6 @@ impl RequestTable {
         self.requests.get(id).is_some_and(|pending| {
             pending.state == SendState::Sent(link_id) && pending.call.is_matching_success(answer)
         })
-    }
-
-    fn on_message(&mut self, link_id: usize, message: PeerMessage) -> Option<CallResult> {
-        let PeerMessage::Answer { id, answer } = message else { return None };
-        self.on_answer(link_id, id, answer.into())
     }
 
     /// Processes a farewell or the response to a meta request, and returns the result for the caller.
@@ -377,15 +367,11 @@ impl RequestTable {
         self.on_answer(link_id, id, reply.into())
     }
 
-    /// Processes the response to a transaction request, and returns the result for the caller.
-    pub(super) fn on_transaction(
-        &mut self,
-        link_id: usize,
-        message: TransactionMessage,
-    ) -> Option<CallResult> {
-        let TransactionMessage::Reply(id, result) = message else { return None };
-        self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Coordination)?;
-        self.on_answer(link_id, id, result.into())
+    /// Processes a response, unless it has come in the wrong kind of frame, and returns the result for the caller.
+    pub(super) fn on_envelope(&mut self, link_id: usize, envelope: Envelope) -> Option<CallResult> {
+        let Envelope::Response { id, class, reply } = envelope else { return None };
+        self.requests.get(id).filter(|pending| class == OpClass::Shard || pending.call.class() == class)?;
+        self.on_answer(link_id, id, reply)
     }
 
     /// Processes a response. Returns the result for the caller, or `None` if the response is stale or the request

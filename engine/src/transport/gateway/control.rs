@@ -6,10 +6,11 @@ use super::{ClientContext, Gateway, Permit, PermitError};
 use crate::dispatch::RequestSink;
 use crate::session::SessionError;
 use crate::tls::TlsStatus;
+use floe_core::op::Envelope;
 use floe_core::op::{Op, OpClass};
 use floe_core::placement::{Change, MetaRequest};
+use floe_core::protocol::control::ContendedKey;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_core::protocol::transaction::{ContendedKey, TransactionMessage};
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -27,7 +28,9 @@ impl ClientContext {
         let (id, remaining_ns, request) = match message {
             ControlMessage::Request { id, remaining_ns, request } => (id, remaining_ns, request),
             ControlMessage::Lookup(lookup) => return self.on_lookup(lookup),
-            ControlMessage::Transactions(messages) => return self.on_transactions(messages, began),
+            ControlMessage::Transactions(messages) => {
+                return self.on_transactions(messages.into_iter().map(Envelope::from), began);
+            }
             ControlMessage::Reply(..)
             | ControlMessage::Listing(_)
             | ControlMessage::Farewell
@@ -49,17 +52,17 @@ impl ClientContext {
     /// Posts the requests of transactions, and then serves those reads that may need no lock.
     fn on_transactions(
         &mut self,
-        messages: Vec<TransactionMessage>,
+        envelopes: impl Iterator<Item = Envelope>,
         began: Nanos,
     ) -> Result<(), SessionError> {
         let now = clock::now();
         let mut reads = Vec::new();
-        for message in messages {
-            let TransactionMessage::Request(id, remaining_ns, request) = message else {
-                return Err(SessionError::TransactionReply);
+        for envelope in envelopes {
+            let Envelope::Request { id, remaining_ns, op } = envelope else {
+                return Err(SessionError::Answer);
             };
             let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
-            let Some(admitted) = self.admit_or_reject(id, request.into(), deadline) else { continue };
+            let Some(admitted) = self.admit_or_reject(id, op, deadline) else { continue };
             if admitted.request.as_unlocked_read().is_some() {
                 reads.push(admitted);
             } else {

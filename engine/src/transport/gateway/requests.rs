@@ -10,9 +10,9 @@ use crate::dispatch::RequestSink;
 use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, SessionError, Ticket};
+use floe_core::op::{Envelope, NODES_ONLY_REASON, reject_internal_step};
 use floe_core::op::{HolderRequest, Op, OpClass, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, UnlockedGet, encode_info};
-use floe_core::protocol::transaction::{NODES_ONLY_REASON, reject_internal_step};
 use floe_core::routing::port::BACKGROUND_TIMEOUT_NS;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
@@ -21,10 +21,9 @@ use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Query, Refusal, Rest};
 use floe_shard::transaction::{STEP_VERSION, decode_mutating_batch};
-use floe_shard::{CommandHead, LeaderRequest, NodeId, Request, ShardId, ViewId};
+use floe_shard::{CommandHead, LeaderRequest, NodeId, ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -101,11 +100,7 @@ impl ClientContext {
     }
 
     fn on_batch(&mut self, batch: ClientBatch, began: Nanos) -> Result<(), SessionError> {
-        let ClientBatch { body, messages, has_heartbeat } = batch;
-        if has_heartbeat {
-            return Err(SessionError::Heartbeat);
-        }
-
+        let ClientBatch { body, messages } = batch;
         let now = clock::now();
         let count = messages.len();
         let mut gets = Vec::new();
@@ -146,19 +141,16 @@ impl ClientContext {
                 ClientMessage::Request { id, remaining_ns, request, payload } => {
                     (id, remaining_ns, request.with(body.slice(payload)))
                 }
-                other => match other.into_message() {
-                    Some(PeerMessage::Request { id, remaining_ns, request, .. }) => {
-                        (id, remaining_ns, request)
-                    }
-                    Some(PeerMessage::Answer { .. }) => return Err(SessionError::Answer),
-                    _ => return Err(SessionError::ReplicaMessage),
+                other => match other.into_envelope() {
+                    Some(Envelope::Request { id, remaining_ns, op }) => (id, remaining_ns, op),
+                    _ => return Err(SessionError::Answer),
                 },
             };
             // Post the short writes collected so far, so that this request cannot overtake them.
-            if !matches!(request, Request::Read { .. }) {
+            if !request.is_read() {
                 self.post_writes(&mut writes, &body, now);
             }
-            match self.admit_or_reject(id, request.into(), deadline_of(remaining_ns)) {
+            match self.admit_or_reject(id, request, deadline_of(remaining_ns)) {
                 Some(admitted) if admitted.request.as_snapshot_get().is_some() => {
                     snapshot_gets.push(admitted)
                 }

@@ -57,17 +57,17 @@ impl Contenders {
     /// Runs one turn of the leader, `ns` after the previous one, and returns its replies.
     fn turn(&mut self, ns: Nanos) -> Vec<(RequestId, LeaderReply)> {
         let Leader { multi, now, answers, .. } = &mut self.leader;
-        let mut out = Output::default();
+        let mut out = Turns::default();
         *now += ns;
         multi.tick(*now);
-        multi.collect(*now, &mut out);
+        out.run(multi, *now);
         multi.persisted(&out.persists);
         answers.extend(out.answers);
         for (token, job) in out.jobs {
             multi.job_done(token, job());
         }
         let reply = |event| if let Event::Reply(id, reply) = event { Some((id, reply)) } else { None };
-        multi.take_events().into_iter().filter_map(reply).collect()
+        out.events.into_iter().filter_map(reply).collect()
     }
 
     /// Runs until `count` more calls have been served. A new call replaces each, so the queue keeps its length.

@@ -199,7 +199,7 @@ impl Leader {
         }
         self.multi.tick(now);
         self.output.turned.clear();
-        self.multi.collect_into(now, &mut self.output, &mut self.log);
+        self.multi.collect(now, &mut self.output, &mut self.log);
         self.cells.refresh(self.shard, &self.multi);
         self.take_output(now, &mut turn);
 
@@ -264,22 +264,22 @@ impl Leader {
         if !output.persists.is_empty() {
             turn.completions.push(("log write", Input::Persisted(std::mem::take(&mut output.persists))));
         }
-        turn.completions.extend(output.jobs.drain(..).map(|(token, job)| ("job", Input::Job(token, job))));
-        turn.completions.extend(output.dump_saves.drain(..).map(|save| ("flush", Input::Save(save))));
-        output.dump_removes.clear();
         output.leaders.clear();
 
-        turn.split_events = self.multi.take_split_events();
-        self.is_parent_waiting &=
-            !turn.split_events.iter().any(|event| matches!(event, SplitEvent::Finished { .. }));
         let mut recoveries = Vec::new();
-        for event in self.multi.take_events() {
+        for event in std::mem::take(&mut output.events) {
             match event {
                 Event::Reply(id, reply) => turn.replies.push((id, Reply::Leader(reply.into()))),
                 Event::Resumed(id, resumed) => turn.replies.push((id, self.hold_view(now, *resumed))),
                 Event::Recover(recovery) => recoveries.push(recovery),
                 Event::Frozen(frozen) => turn.tasks.push(Task::Absorb(frozen)),
-                Event::Activity(_) | Event::EntriesLost(..) | Event::Checked(_) => {}
+                Event::Job { token, job, .. } => turn.completions.push(("job", Input::Job(token, job))),
+                Event::SaveSnapshot(save) => turn.completions.push(("flush", Input::Save(save))),
+                Event::Split(event) => {
+                    self.is_parent_waiting &= !matches!(event, SplitEvent::Finished { .. });
+                    turn.split_events.push(event);
+                }
+                _ => {}
             }
         }
         if !recoveries.is_empty() {

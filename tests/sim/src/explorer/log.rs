@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use floe_raft::{Entries, Index, LentAppend, ReplicaId};
-use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, ShardState, Sink};
+use floe_shard::{CoreAddr, Epoch, PeerMessage, Record, ShardId, ShardState, Sink};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -25,31 +25,33 @@ impl Log {
 }
 
 impl Sink for Log {
-    fn write(&mut self, write: LogWrite) {
+    fn write(&mut self, write: Record) {
         match write {
-            LogWrite::Reset(state) => self.state = Some(*state),
-            LogWrite::Tombstone { .. } => self.state = None,
-            LogWrite::HardState { state, .. } => self.state_mut().hard_state = state,
-            LogWrite::Entries { entries, .. } => {
+            Record::ShardReset(state) => self.state = Some(*state),
+            Record::ShardTombstone { .. } => self.state = None,
+            Record::HardState { state, .. } => self.state_mut().hard_state = state,
+            Record::Entries { entries, .. } => {
                 self.truncate(entries[0].mark.index - 1);
                 self.state_mut().entries.extend(entries);
             }
-            LogWrite::TruncatePrefix { flushed, generation, .. } => {
+            Record::TruncatePrefix { flushed, generation, .. } => {
                 let state = self.state_mut();
                 state.flushed = flushed;
                 state.generation = generation;
                 state.entries.retain(|entry| entry.mark.index > flushed.index);
             }
-            LogWrite::SnapshotInstall { .. } => unreachable!("there are no followers"),
+            Record::SnapshotInstall { .. } | Record::SnapshotReset(..) | Record::Promise { .. } => {
+                unreachable!("there are no followers, and no snapshots in the WAL")
+            }
         }
     }
 
-    fn write_with_snapshot(&mut self, _: Box<ShardState>, _: Bytes) {
-        unreachable!("snapshots in the WAL are not enabled")
+    fn last_frame(&self) -> u64 {
+        0
     }
 
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
-        self.write(LogWrite::Entries { shard, replica, entries: entries.to_vec() });
+        self.write(Record::Entries { shard, replica, entries: entries.to_vec() });
     }
 
     fn send(&mut self, _: CoreAddr, message: PeerMessage) {

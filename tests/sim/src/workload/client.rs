@@ -313,13 +313,7 @@ impl Clients {
         let shard = self.shard_of(key);
         let query = Query::Get { key: name };
         let route = self.keys.route(key);
-        let request = Op::Read {
-            shard: route.shard,
-            range_epoch: route.epoch.range,
-            query,
-            consistency,
-            is_keys_only: false,
-        };
+        let request = Op::Read { shard: route.shard, range_epoch: route.epoch.range, query, consistency };
         self.call(now, client, shard, OperationKind::Get { key, consistency }, request)
     }
 

@@ -9,9 +9,10 @@ use crate::world::node::Node;
 use crate::world::{World, index};
 use floe_core::op::{Op, Reply};
 use floe_core::placement::{Change, MetaRequest};
+use floe_core::protocol::codec::{Batch, encode_batch};
 use floe_core::seam::Input;
 use floe_core::tuning::CoreTuning;
-use floe_shard::{CoreAddr, MultiRaft, PeerBatch, PeerMessage, Refusal, RequestId, ShardId};
+use floe_shard::{CoreAddr, MultiRaft, Refusal, RequestId, ShardId};
 use std::sync::Arc;
 
 impl World {
@@ -94,14 +95,14 @@ impl World {
 
     /// Delivers forged messages to the core of `node` that owns the shard, as if its counterpart on `peer` had sent
     /// them.
-    pub fn forge(&mut self, node: usize, peer: usize, shard: ShardId, messages: Vec<PeerMessage>) {
+    pub fn forge(&mut self, node: usize, peer: usize, shard: ShardId, batch: &Batch) {
         let addr = |node: &Node| {
             let cores = node.process.as_ref().map_or(1, |process| process.cores.len() as u16);
             CoreAddr { node: node.id, core: shard.core(cores) }
         };
         let to = addr(&self.nodes[node]);
         let from = addr(&self.nodes[peer]);
-        let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
+        let frame = encode_batch(batch);
         let incarnation = self.nodes[node].incarnation;
         self.input(node, incarnation, to.core, Input::Frame { from, body: receive(&frame) });
     }

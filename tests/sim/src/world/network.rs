@@ -18,6 +18,7 @@ use crate::world::clock::{MS, US};
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::protocol::codec;
+use floe_core::protocol::codec::Batch;
 use floe_core::protocol::codec::FrameKind;
 use floe_core::seam::OutFrame;
 use floe_raft::Nanos;
@@ -475,14 +476,18 @@ impl Network {
         // Split the frame into the part that may be duplicated, and the part that survives a loss.
         let (duplicate, rest) = match body.0 {
             FrameKind::Control => return body,
-            FrameKind::Support => (Some(body.clone()), PeerBatch::default()),
+            FrameKind::Support => (Some(body.clone()), Batch::default()),
             _ => {
-                let whole = codec::decode(body.1.clone()).expect("a core sends valid frames");
+                let Batch { replicas: whole, envelopes } =
+                    codec::decode(body.1.clone()).expect("a core sends valid frames");
                 let is_raft = |message: &PeerMessage| matches!(message, PeerMessage::Raft { .. });
                 let (raft, rest): (Vec<_>, Vec<_>) = whole.messages.into_iter().partition(is_raft);
                 let raft = PeerBatch { beat: whole.beat, beat_reply: whole.beat_reply, messages: raft };
                 let duplicate = (!raft.is_empty()).then(|| receive_any(&codec::encode(&raft)));
-                (duplicate, PeerBatch { messages: rest, ..PeerBatch::default() })
+                (
+                    duplicate,
+                    Batch { replicas: PeerBatch { messages: rest, ..PeerBatch::default() }, envelopes },
+                )
             }
         };
 
@@ -490,7 +495,7 @@ impl Network {
             let at = now + self.random.between(0, 100 * MS);
             self.scheduled.push((at, NetEvent::Arrive(pair, self.links[&pair].generation, side, duplicate)));
         }
-        if lose { receive_any(&codec::encode(&rest)) } else { body }
+        if lose { receive_any(&codec::encode_batch(&rest)) } else { body }
     }
 }
 

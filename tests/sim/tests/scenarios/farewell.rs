@@ -6,6 +6,7 @@
 use floe_checker::random::Random;
 use floe_core::boot_record::{BootstrapStage, Founding};
 use floe_core::op::Reply;
+use floe_core::op::{Envelope, Op, OpClass};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{FrameKind, OutFrame};
 use floe_core::protocol::control::{ControlMessage, ControlReply, ControlRequest};
@@ -14,10 +15,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::{Worker, WorkerConfig};
 use floe_raft::Nanos;
 use floe_shard::command::encode_put;
-use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{
-    Answer, CoreAddr, MemoryStore, NodeId, Refusal, Request, RequestId, ShardConfig, ShardId, pre_split,
-};
+use floe_shard::{CoreAddr, MemoryStore, NodeId, Refusal, RequestId, ShardConfig, ShardId, pre_split};
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::{Disk, DiskProfile};
 use floe_sim::world::network::receive_any;
@@ -30,7 +28,7 @@ const SHARD: ShardId = ShardId(1);
 const NODE: ShardId = ShardId(0);
 const ME: NodeId = NodeId(1);
 const PEER: CoreAddr = CoreAddr { node: NodeId(2), core: 0 };
-const WRITTEN: Answer = Answer::Written { version: 9 };
+const WRITTEN: Reply = Reply::Written { version: 9 };
 
 /// Core 0 of node 1, with its disk.
 struct Core {
@@ -89,7 +87,7 @@ impl Core {
 
     /// Advances the time by a millisecond and runs one turn. Returns the messages for the peer, except for heartbeats
     /// and questions about bootstrapping.
-    fn turn(&mut self) -> Vec<PeerMessage> {
+    fn turn(&mut self) -> Vec<Envelope> {
         self.now += MS;
         if !self.disk.profile.stuck {
             self.calls.extend(self.disk.take_held());
@@ -102,29 +100,30 @@ impl Core {
         self.execute_effects(&mut effects)
     }
 
-    fn execute_effects(&mut self, effects: &mut Effects) -> Vec<PeerMessage> {
+    fn execute_effects(&mut self, effects: &mut Effects) -> Vec<Envelope> {
         self.calls.extend(effects.disk.drain(..).map(|(op, call)| self.disk.issue(0, op, call).0));
         self.answers.append(&mut effects.answers);
         self.has_stopped |= effects.events.iter().any(|event| matches!(event, Event::Stopped));
         let sent: Vec<_> = effects.sends.drain(..).flat_map(|(_, frame)| self.messages_in(&frame)).collect();
         let (questions, sent_to_peer): (Vec<_>, _) = sent.into_iter().partition(
-            |message| matches!(message, PeerMessage::Request { request, .. } if request.shard() == NODE),
+            |message| matches!(message, Envelope::Request { op: request, .. } if request.shard() == NODE),
         );
         for question in questions {
-            let PeerMessage::Request { id, .. } = question else { unreachable!() };
+            let Envelope::Request { id, .. } = question else { unreachable!() };
             // The peer responds that its cluster is already bootstrapped.
-            self.receive(PeerMessage::Answer {
+            self.receive(Envelope::Response {
                 id,
-                answer: Answer::Refused(Refusal::NoSuchShard { shard: NODE }),
+                class: OpClass::Shard,
+                reply: Reply::Refused(Refusal::NoSuchShard { shard: NODE }),
             });
         }
         sent_to_peer
     }
 
-    fn messages_in(&mut self, frame: &OutFrame) -> Vec<PeerMessage> {
+    fn messages_in(&mut self, frame: &OutFrame) -> Vec<Envelope> {
         let (kind, body) = receive_any(frame);
         if kind == FrameKind::Batch {
-            return codec::decode(body).unwrap().messages;
+            return codec::decode(body).unwrap().envelopes;
         }
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Farewell => return vec![farewell()],
@@ -142,33 +141,37 @@ impl Core {
     }
 
     /// Runs turns until the core sends a message that matches `is_awaited`, and returns that message.
-    fn await_message(&mut self, is_awaited: impl Fn(&PeerMessage) -> bool) -> PeerMessage {
+    fn await_message(&mut self, is_awaited: impl Fn(&Envelope) -> bool) -> Envelope {
         let mut turns = (0..1000).flat_map(|_| self.turn());
         turns.find(is_awaited).expect("no such message was sent within a second")
     }
 
     /// Delivers a message from the peer.
-    fn receive(&mut self, message: PeerMessage) {
+    fn receive(&mut self, message: Envelope) {
         if message == farewell() {
             return self.receive_control(&ControlMessage::Farewell);
         }
-        let frame = codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() });
+        let frame = OutFrame { parts: Envelope::encode(vec![message]) };
         self.inputs.push(Input::Frame { from: PEER, body: receive_any(&frame).1 });
     }
 }
 
-fn write() -> Request {
-    Request::Write { shard: SHARD, command: encode_put(1, b"k", b"v").unwrap() }
+fn write() -> Op {
+    Op::Write { shard: SHARD, command: encode_put(1, b"k", b"v").unwrap() }
 }
 
 /// Builds a write that the peer forwards.
-fn forwarded(id: u64) -> PeerMessage {
-    PeerMessage::Request { id, origin: PEER.node, remaining_ns: 10 * SEC, request: write() }
+fn forwarded(id: u64) -> Envelope {
+    Envelope::Request { id, remaining_ns: 10 * SEC, op: write() }
 }
 
 /// Stands for the control message in a list of batched ones.
-fn farewell() -> PeerMessage {
-    PeerMessage::Answer { id: u64::MAX, answer: Answer::Refused(Refusal::NotLeader { leader: None }) }
+fn farewell() -> Envelope {
+    Envelope::Response {
+        id: u64::MAX,
+        class: OpClass::Shard,
+        reply: Reply::Refused(Refusal::NotLeader { leader: None }),
+    }
 }
 
 /// Returns a core that was told to shut down while a write forwarded by its peer is still waiting for the disk.
@@ -194,14 +197,15 @@ fn stopping_core_sends_farewell_after_its_last_response_and_awaits_the_reply() {
     let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
     assert_matches!(
         sent_to_peer[0],
-        PeerMessage::Answer { id: 7, answer: Answer::Written { .. } },
+        Envelope::Response { id: 7, class: OpClass::Shard, reply: Reply::Written { .. } },
         "{sent_to_peer:?}"
     );
     assert_eq!(sent_to_peer[1..], [farewell()]);
     // The peer sent this request before it received the farewell.
     core.receive(forwarded(8));
-    let refused =
-        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) });
+    let refused = |message: &Envelope| {
+        matches!(message, Envelope::Response { id: 8, class: OpClass::Shard, reply: Reply::Refused(_) })
+    };
     assert!(core.turn().iter().all(refused));
     assert!(!core.has_stopped, "the peer may not have read it yet");
     core.receive(farewell());
@@ -219,7 +223,7 @@ fn no_farewell_is_sent_if_a_response_may_have_been_dropped() {
         if !is_last {
             core.inputs.push(Input::FrameDropped { peer: PEER });
         }
-        core.await_message(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
+        core.await_message(|message| matches!(message, Envelope::Response { id: 7, .. }));
         if is_last {
             core.inputs.push(Input::FrameDropped { peer: PEER });
         }
@@ -232,10 +236,10 @@ fn no_farewell_is_sent_if_a_response_may_have_been_dropped() {
 #[test]
 fn request_unanswered_at_a_farewell_is_retried() {
     let mut core = Core::start(&[ME, PEER.node], PEER.node);
-    let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
+    let is_request = |message: &Envelope| matches!(message, Envelope::Request { op: request, .. } if request.shard() == SHARD);
     let id = RequestId(3);
     let deadline = core.now + 10 * SEC;
-    core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write().into() });
+    core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write() });
     core.await_message(is_request);
     core.receive(farewell());
     assert_eq!(core.turn(), [farewell()], "the peer waits for this reply");
@@ -246,18 +250,19 @@ fn request_unanswered_at_a_farewell_is_retried() {
     core.turn();
     assert_eq!(core.answers, [], "nothing is in doubt");
     core.inputs.push(Input::Arriving { from: PEER });
-    let PeerMessage::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
-    core.receive(PeerMessage::Answer { id: again, answer: WRITTEN });
+    let Envelope::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
+    core.receive(Envelope::Response { id: again, class: OpClass::Shard, reply: WRITTEN });
     core.turn();
-    assert_eq!(core.answers, [(id, WRITTEN.into())]);
+    assert_eq!(core.answers, [(id, WRITTEN)]);
 }
 
 /// Otherwise the driver could drop a long frame of responses, and still send the short farewell that follows it.
 #[test]
 fn farewell_is_never_sent_in_the_same_turn_as_a_response() {
     let mut core = stopping_core();
-    let is_unknown_outcome =
-        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 7, answer: Answer::Unknown(_) });
+    let is_unknown_outcome = |message: &Envelope| {
+        matches!(message, Envelope::Response { id: 7, class: OpClass::Shard, reply: Reply::Unknown(_) })
+    };
     let turn = (0..10_000)
         .map(|_| core.turn())
         .find(|sent_to_peer| sent_to_peer.iter().any(is_unknown_outcome))

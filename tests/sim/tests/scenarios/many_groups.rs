@@ -21,8 +21,8 @@ fn plan() -> RunPlan {
     plan
 }
 
-fn quiet_replicas(cluster: &Cluster) -> usize {
-    cluster.world.multi_rafts().map(|(_, multi)| multi.quiet_replicas()).sum()
+fn idle_replicas(cluster: &Cluster) -> usize {
+    cluster.world.multi_rafts().map(|(_, multi)| multi.idle_replicas()).sum()
 }
 
 /// The number of elections that each core has started.
@@ -50,12 +50,11 @@ fn ten_thousand_idle_groups_are_silent_and_fail_over_without_an_election_burst()
     assert_checkers_missed_nothing(&mut cluster);
 
     let all = 3 * GROUPS as usize;
-    let quiet =
-        (0..200).any(|_| cluster.run_for(100 * MS).map(|()| quiet_replicas(&cluster) == all).unwrap());
-    assert!(quiet, "{} of {all} replicas are quiet", quiet_replicas(&cluster));
+    let quiet = (0..200).any(|_| cluster.run_for(100 * MS).map(|()| idle_replicas(&cluster) == all).unwrap());
+    assert!(quiet, "{} of {all} replicas are quiet", idle_replicas(&cluster));
     cluster.world.network.sent = SentStats::default();
     cluster.run_for(3 * SEC).unwrap();
-    assert_eq!(quiet_replicas(&cluster), all);
+    assert_eq!(idle_replicas(&cluster), all);
     // Each node has two cores, and each core talks to its counterpart on the two other nodes. There are 100 heartbeat
     // intervals, each with a heartbeat and a response.
     let SentStats { frames, bytes_max } = cluster.world.network.sent;

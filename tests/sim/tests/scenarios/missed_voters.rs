@@ -4,6 +4,8 @@
 use crate::members::{set_seat_in, shard};
 use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_core::placement::{Change, MemberState};
+use floe_core::protocol::codec::Batch;
+use floe_shard::PeerBatch;
 use floe_shard::{NodeId, PeerMessage, Seat, ShardId};
 use floe_sim::checker::Violation;
 use floe_sim::cluster::Cluster;
@@ -81,7 +83,15 @@ fn voter_lost_with_its_directory_is_not_recreated() {
         for _ in 0..30 {
             let descriptor = Box::new(old.clone());
             let message = PeerMessage::Placement { shard: CHILD, from: sender, to: sender, descriptor };
-            cluster.world.forge(2, 0, CHILD, vec![message]);
+            cluster.world.forge(
+                2,
+                0,
+                CHILD,
+                &Batch {
+                    replicas: PeerBatch { messages: vec![message], ..PeerBatch::default() },
+                    envelopes: Vec::new(),
+                },
+            );
             let is_back = cluster.run_until(100 * MS, |cluster| third_node_has(cluster, CHILD))?;
             assert!(!is_back, "the voter is back without its votes");
         }

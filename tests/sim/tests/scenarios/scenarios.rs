@@ -2,9 +2,10 @@
 //! run: each shard accepts new writes, all operations get a response, the replicas are equal, and the history is
 //! linearizable.
 
+use floe_core::op::{Envelope, OpClass, Reply};
 use floe_core::seam::Input;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
+use floe_shard::{CoreAddr, NodeId, Rest, ShardConfig};
 use floe_sim::checker::Violation;
 use floe_sim::cluster::Cluster;
 use floe_sim::plan::{FaultKind, RunPlan};
@@ -520,10 +521,10 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
             let leader = cluster.world.leader(shard).unwrap();
             let other = (leader + 1) % 3;
             for (client, answer) in [
-                (FIRST_PROBE_CLIENT + 1, Answer::Done),
-                (FIRST_PROBE_CLIENT + 2, Answer::Value(None)),
-                (FIRST_PROBE_CLIENT + 3, Answer::Written { version: 1 }),
-                (FIRST_PROBE_CLIENT + 4, Answer::Rows { rows: Vec::new(), rest: Rest::More }),
+                (FIRST_PROBE_CLIENT + 1, Reply::Done),
+                (FIRST_PROBE_CLIENT + 2, Reply::Value(None)),
+                (FIRST_PROBE_CLIENT + 3, Reply::Written { version: 1 }),
+                (FIRST_PROBE_CLIENT + 4, Reply::Rows { rows: Vec::new(), rest: Rest::More }),
             ] {
                 let now = cluster.now();
                 let before = cluster.workload.clients.counts;
@@ -537,11 +538,13 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
                 // Forge a response for every id that the forwarded request might have. Those that match no request in
                 // flight are ignored.
                 let numbers = (0..64).flat_map(|usage| (0..4).map(move |slot| usage << 32 | slot));
-                let forged: Vec<_> =
-                    numbers.map(|id| PeerMessage::Answer { id, answer: answer.clone() }).collect();
+                let envelopes = numbers
+                    .map(|id| Envelope::Response { id, class: OpClass::Shard, reply: answer.clone() })
+                    .collect();
+                let forged = floe_core::protocol::codec::Batch { envelopes, ..Default::default() };
                 for _ in 0..5 {
                     cluster.run_for(10_000)?;
-                    cluster.world.forge(other, leader, shard, forged.clone());
+                    cluster.world.forge(other, leader, shard, &forged);
                 }
                 cluster.run_until(SEC, |cluster| !cluster.workload.clients.is_waiting(client))?;
                 let after = cluster.workload.clients.counts;

@@ -6,8 +6,9 @@ use crate::fixture::{GUARD, client_at, start_cluster, temp_dir};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
+use floe_core::op::{Envelope, Op, Reply};
 use floe_core::views::held_views::VIEWS_MAX;
-use floe_shard::{Answer, PeerBatch, PeerMessage, Request};
+use floe_shard::{PeerBatch, PeerMessage};
 use std::assert_matches;
 use std::io::Write;
 use std::path::Path;
@@ -202,12 +203,10 @@ fn scan_rejected_as_busy_holds_no_view() {
     let end = Bytes::new();
     let query = floe::Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
     let consistency = floe::Consistency::Linearizable;
-    let request = Request::Read { shard: floe::ShardId(1), range_epoch: 1, query, consistency };
+    let request = Op::Read { shard: floe::ShardId(1), range_epoch: 1, query, consistency };
     let remaining_ns = GUARD.as_nanos() as u64;
-    let scan =
-        |id| PeerMessage::Request { id, origin: floe::NodeId(0), remaining_ns, request: request.clone() };
-    let batch = PeerBatch { messages: (1..=400).map(scan).collect(), ..PeerBatch::default() };
-    slow_reader.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
+    let scan = |id| Envelope::Request { id, remaining_ns, op: request.clone() };
+    slow_reader.write_all(&Envelope::encode((1..=400).map(scan).collect()).concat()).unwrap();
     // The client reads no responses for a while, so most of the scans are rejected.
     std::thread::sleep(Duration::from_secs(1));
     let mut responses = 0;
@@ -215,7 +214,7 @@ fn scan_rejected_as_busy_holds_no_view() {
     while responses < 400 {
         for message in next_responses(&mut slow_reader) {
             responses += 1;
-            pages += usize::from(matches!(message, PeerMessage::Answer { answer: Answer::Rows { .. }, .. }));
+            pages += usize::from(matches!(message, Envelope::Response { reply: Reply::Rows { .. }, .. }));
         }
     }
     // Only the scans that got their page hold a view.

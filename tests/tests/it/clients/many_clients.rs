@@ -3,10 +3,11 @@
 use crate::clients::remote::{cluster_with, connect_raw};
 use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
 use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
+use floe_core::op::{Envelope, Op, Reply};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
+use floe_shard::Refusal;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{Answer, Refusal, Request};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -35,12 +36,12 @@ fn node_does_not_need_a_thread_per_client() {
     assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
 }
 
-pub fn next_responses(socket: &mut TcpStream) -> Vec<PeerMessage> {
+pub fn next_responses(socket: &mut TcpStream) -> Vec<Envelope> {
     let mut header = [0; HEADER_LEN];
     socket.read_exact(&mut header).unwrap();
     let mut body = vec![0; codec::parse_header(&header).unwrap().body_len()];
     socket.read_exact(&mut body).unwrap();
-    codec::decode(body.into()).unwrap().messages
+    codec::decode(body.into()).unwrap().envelopes
 }
 
 #[test]
@@ -56,12 +57,11 @@ fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
     let get = |id| {
         let query = Query::Get { key: "big".into() };
         let consistency = Consistency::Linearizable;
-        let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
-        PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
+        let request = Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+        Envelope::Request { id, remaining_ns: GUARD.as_nanos() as u64, op: request }
     };
     let mut slow_reader = connect_raw(cluster.address(1));
-    let batch = PeerBatch { messages: (1..=GETS).map(get).collect(), ..PeerBatch::default() };
-    slow_reader.write_all(&codec::encode(&batch).parts.concat()).unwrap();
+    slow_reader.write_all(&Envelope::encode((1..=GETS).map(get).collect()).concat()).unwrap();
     slow_reader.peek(&mut [0]).unwrap();
     for round in 0..5 {
         other.put_blocking("small", [round]).unwrap();
@@ -72,9 +72,9 @@ fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
     while values + rejected < GETS {
         for message in next_responses(&mut slow_reader) {
             match message {
-                PeerMessage::Answer { answer: Answer::Value(Some(_)), .. } => values += 1,
-                PeerMessage::Answer {
-                    answer: Answer::Refused(Refusal::Busy(BusyReason::Transport)), ..
+                Envelope::Response { reply: Reply::Value(Some(_)), .. } => values += 1,
+                Envelope::Response {
+                    reply: Reply::Refused(Refusal::Busy(BusyReason::Transport)), ..
                 } => rejected += 1,
                 other => panic!("{other:?}"),
             }

@@ -8,6 +8,7 @@ use floe::transport::Hello;
 use floe::{
     Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
+use floe_core::op::{Envelope, OpClass, Reply};
 use floe_core::protocol::codec::{Info, encode_info};
 use floe_core::protocol::control::listing::Lookup;
 use std::assert_matches;
@@ -173,10 +174,8 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let bad = [
         floe_core::protocol::codec::encode(&beat).parts.concat(),
         frame(vec![floe_shard::peer::PeerMessage::Raft { shard, epoch, message: vote }]),
-        frame(vec![floe_shard::peer::PeerMessage::Answer {
-            id: 1,
-            answer: floe_shard::request::Answer::Done,
-        }]),
+        Envelope::encode(vec![Envelope::Response { id: 1, class: OpClass::Shard, reply: Reply::Done }])
+            .concat(),
         encode_info(&Info::RetiredAskMap).unwrap(),
         vec![0xFF; 4096],
         corrupted,

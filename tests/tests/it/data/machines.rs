@@ -9,9 +9,10 @@ use floe::{
     Answer, Bytes, Client, Consistency, Engine, EngineBuilder, NodeId, ReadError, ScanOptions, ShardId,
     VALUE_BYTES_MAX, WriteError,
 };
+use floe_core::op::{Envelope, Op, Reply};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
-use floe_shard::{CommandHead, PeerBatch, PeerMessage, Request, Stamp};
+use floe_shard::{CommandHead, PeerBatch, PeerMessage, Stamp};
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -134,23 +135,23 @@ fn built_in_store_rejects_custom_queries() {
 }
 
 /// Sends the same exactly-once command on every call, like a client that retries after a lost response.
-fn send_duplicate(engine: &Engine) -> Answer {
+fn send_duplicate(engine: &Engine) -> Reply {
     let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
     let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
-    let request = Request::Write { shard: ShardId(1), command };
+    let request = Op::Write { shard: ShardId(1), command };
     let remaining_ns = GUARD.as_nanos() as u64;
-    let messages = vec![PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request }];
+    let messages = vec![Envelope::Request { id: 1, remaining_ns, op: request }];
     let mut stream = std::net::TcpStream::connect(engine.address().unwrap()).unwrap();
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
-    stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
+    stream.write_all(&Envelope::encode(messages).concat()).unwrap();
     let mut header = [0; HEADER_LEN];
     let mut body = rkyv::util::AlignedVec::<16>::new();
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
-    match codec::decode_client_batch(Bytes::from_owner(body)).unwrap().messages.remove(0).into_message() {
-        Some(PeerMessage::Answer { answer, .. }) => answer,
+    match codec::decode_client_batch(Bytes::from_owner(body)).unwrap().messages.remove(0).into_envelope() {
+        Some(Envelope::Response { reply: answer, .. }) => answer,
         other => panic!("{other:?}"),
     }
 }
@@ -163,7 +164,7 @@ fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
         let engine = open();
         assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
         let first = send_duplicate(&engine);
-        assert_matches!(&first, Answer::Value(Some(reply)) if reply.value == "1");
+        assert_matches!(&first, Reply::Value(Some(reply)) if reply.value == "1");
         assert_eq!(add(&engine.client(), "once"), "2");
         assert_eq!(send_duplicate(&engine), first);
         fill_log(&engine.client(), "b", 20);

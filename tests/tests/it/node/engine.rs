@@ -11,8 +11,9 @@ use floe::{
     WriteOutcome,
 };
 use floe_core::boot_record::BootRecord;
+use floe_core::op::{Envelope, OpClass, Reply};
 use floe_core::protocol::codec::encode;
-use floe_shard::{Answer, PeerBatch, PeerMessage};
+use floe_shard::{PeerBatch, PeerMessage};
 use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -403,8 +404,8 @@ fn truncated_peer_frame_closes_only_its_connection() {
     let first = cluster.dir(1);
     // The test connects in node 1's place. If that node were running, it would reconnect and replace the connection.
     cluster.stop(1);
-    let messages = vec![PeerMessage::Answer { id: u64::MAX, answer: Answer::Done }];
-    let frame = encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat();
+    let messages = vec![Envelope::Response { id: u64::MAX, class: OpClass::Shard, reply: Reply::Done }];
+    let frame = Envelope::encode(messages).concat();
     let mut fastest = Duration::MAX;
     for cut in (1..frame.len()).step_by(3) {
         let mut socket = connect_as(&first, cluster.address(3));

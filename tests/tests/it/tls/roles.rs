@@ -12,13 +12,13 @@ use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
+use floe_core::op::{Envelope, Op};
 use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
 use floe_shard::transaction::{Cleanup, TransactionStep};
-use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
+use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage, Refusal};
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -174,8 +174,8 @@ fn exchange(engine: &Engine, files: &Tls, frame: &[u8]) -> Bytes {
     Bytes::from_owner(body)
 }
 
-fn frame_of(message: PeerMessage) -> Vec<u8> {
-    codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat()
+fn frame_of(envelope: Envelope) -> Vec<u8> {
+    Envelope::encode(vec![envelope]).concat()
 }
 
 #[test]
@@ -220,23 +220,26 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
     let remaining_ns = GUARD.as_nanos() as u64;
     // Short and long commands take different code paths.
     for cleanup in [1, 1000].map(|ids| Cleanup::Forget(vec![Default::default(); ids])) {
-        let request = floe_shard::Request::Write {
+        let request = Op::Write {
             shard: ShardId(1),
             command: TransactionStep::Cleanup(cleanup.clone()).encode(1, None),
         };
-        let frame = frame_of(PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request });
-        let answer = codec::decode(exchange(&engine, &admin, &frame)).unwrap().messages;
+        let frame = frame_of(Envelope::Request { id: 1, remaining_ns, op: request });
+        let answer = codec::decode(exchange(&engine, &admin, &frame)).unwrap().envelopes;
         assert!(format!("{answer:?}").contains("only a node may"), "{answer:?}");
-        let request = TransactionRequest::Leader((1, 1), LeaderRequest::Cleanup(cleanup).into());
-        let frame = ControlMessage::Transactions(vec![TransactionMessage::Request(1, remaining_ns, request)])
-            .encode()
-            .unwrap();
+        let route = floe_shard::Route { shard: ShardId(1), range_epoch: 1 };
+        let op = Op::Leader(route, LeaderRequest::Cleanup(cleanup).into());
+        let frame = frame_of(Envelope::Request { id: 1, remaining_ns, op });
         let Ok(ControlMessage::Transactions(replies)) =
             ControlMessage::decode(&exchange(&engine, &admin, &frame))
         else {
             panic!("no reply")
         };
-        assert_matches!(replies[..], [TransactionMessage::Reply(1, Err(Failure::Refused(_)))], "{replies:?}");
+        let replies = Vec::from_iter(replies.into_iter().map(Envelope::from));
+        assert_matches!(
+            replies[..],
+            [Envelope::Response { id: 1, reply: Reply::Refused(Refusal::BadCommand { .. }), .. }]
+        );
     }
 }
 

@@ -9,15 +9,16 @@ pub(super) mod peer;
 
 use super::wire::*;
 use super::{CodecError, PROLOGUE_LEN, u32_at};
+use crate::op::{Envelope, Op, OpClass, Reply};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{
-    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, Rest, Row,
-    Seat, UnknownReason, Versioned, ViewId,
+    BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Rest, Row, Seat,
+    UnknownReason, Versioned, ViewId,
 };
-use floe_shard::{Epoch, NodeId, ShardId};
+use floe_shard::{Epoch, NodeId, Route, ShardId};
 use rkyv::rend::u64_le;
 use std::ops::Range;
 use std::time::Duration;
@@ -131,6 +132,22 @@ impl<'a> Columns<'a> {
         Ok(text.map_err(|_| CodecError::Inconsistent("a string is not valid UTF-8"))?.to_owned())
     }
 
+    /// Decodes the row if it is a request or a response.
+    fn envelope(&mut self, row: &ArchivedWireMessage) -> Result<Option<Envelope>> {
+        Ok(Some(match row {
+            ArchivedWireMessage::Request { id, remaining_ns, request, .. } => Envelope::Request {
+                id: id.to_native(),
+                remaining_ns: remaining_ns.to_native(),
+                op: self.request(request)?,
+            },
+            ArchivedWireMessage::Answer { id, answer } => {
+                Envelope::Response { id: id.to_native(), class: OpClass::Shard, reply: self.answer(answer)? }
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Decodes any other row.
     fn message(&mut self, row: &ArchivedWireMessage) -> Result<PeerMessage> {
         use ArchivedWireMessage as Row;
         Ok(match row {
@@ -161,12 +178,6 @@ impl<'a> Columns<'a> {
                 let offset = offset.to_native();
                 PeerMessage::DumpChunk { shard, from, to, generation, offset, data: self.payload()? }
             }
-            Row::Request { id, origin, remaining_ns, request } => PeerMessage::Request {
-                id: id.to_native(),
-                origin: NodeId(origin.to_native()),
-                remaining_ns: remaining_ns.to_native(),
-                request: self.request(request)?,
-            },
             Row::Placement { route, descriptor } => {
                 let (shard, from, to) = ids(route)?;
                 let descriptor = Box::new(self.descriptor(descriptor)?);
@@ -176,9 +187,7 @@ impl<'a> Columns<'a> {
             Row::ShortRequests(_) | Row::ShortAnswers(_) => {
                 return Err(CodecError::Inconsistent("only clients and gateways exchange these rows"));
             }
-            Row::Answer { id, answer } => {
-                PeerMessage::Answer { id: id.to_native(), answer: self.answer(answer)? }
-            }
+            Row::Request { .. } | Row::Answer { .. } => unreachable!("`envelope` decodes these rows"),
         })
     }
 
@@ -215,7 +224,7 @@ impl<'a> Columns<'a> {
             Row::HeartbeatReply { read_round, stamp } => {
                 Body::HeartbeatReply { read_round: read_round.to_native(), stamp: follower_stamp(stamp) }
             }
-            Row::Quiesce { last } => Body::Quiesce { last: mark(last) },
+            Row::Retired => return Err(CodecError::Inconsistent("a Raft message of a retired kind")),
             Row::TimeoutNow => Body::TimeoutNow,
             Row::ReadIndex { context } => Body::ReadIndex { context: context.to_native() },
             Row::ReadIndexReply { context, index } => {
@@ -284,19 +293,17 @@ impl<'a> Columns<'a> {
         ids.iter().map(|id| replica(*id)).collect()
     }
 
-    fn request(&mut self, request: &ArchivedWireRequest) -> Result<Request> {
+    fn request(&mut self, request: &ArchivedWireRequest) -> Result<Op> {
         use ArchivedWireRequest as Row;
         Ok(match request {
-            Row::Write { shard } => {
-                Request::Write { shard: ShardId(shard.to_native()), command: self.payload()? }
-            }
-            Row::Get { shard, range_epoch, consistency } => Request::Read {
+            Row::Write { shard } => Op::Write { shard: ShardId(shard.to_native()), command: self.payload()? },
+            Row::Get { shard, range_epoch, consistency } => Op::Read {
                 shard: ShardId(shard.to_native()),
                 range_epoch: range_epoch.to_native(),
                 query: Query::Get { key: self.payload()? },
                 consistency: consistency_of(consistency),
             },
-            Row::Scan { shard, range_epoch, consistency, limit, bytes_max, reverse, view } => Request::Read {
+            Row::Scan { shard, range_epoch, consistency, limit, bytes_max, reverse, view } => Op::Read {
                 shard: ShardId(shard.to_native()),
                 range_epoch: range_epoch.to_native(),
                 query: Query::Scan {
@@ -309,16 +316,16 @@ impl<'a> Columns<'a> {
                 },
                 consistency: consistency_of(consistency),
             },
-            Row::Query { shard, range_epoch, consistency } => Request::Read {
-                shard: ShardId(shard.to_native()),
-                range_epoch: range_epoch.to_native(),
-                query: Query::custom(self.payload()?, self.payload()?),
+            Row::Query { shard, range_epoch, consistency } => Op::Query {
+                route: Route { shard: ShardId(shard.to_native()), range_epoch: range_epoch.to_native() },
+                key: self.payload()?,
+                payload: self.payload()?,
                 consistency: consistency_of(consistency),
             },
             Row::TransferLeadership { shard, to } => {
-                Request::TransferLeadership { shard: ShardId(shard.to_native()), to: NodeId(to.to_native()) }
+                Op::TransferLeadership { shard: ShardId(shard.to_native()), to: NodeId(to.to_native()) }
             }
-            Row::ChangeMembers { shard, changes, force } => Request::ChangeMembers {
+            Row::ChangeMembers { shard, changes, force } => Op::ChangeMembers {
                 shard: ShardId(shard.to_native()),
                 changes: self.member_changes(changes.to_native() as usize)?,
                 force: *force,
@@ -340,18 +347,18 @@ impl<'a> Columns<'a> {
         rows.iter().map(change).collect()
     }
 
-    fn answer(&mut self, answer: &ArchivedWireAnswer) -> Result<Answer> {
+    fn answer(&mut self, answer: &ArchivedWireAnswer) -> Result<Reply> {
         use ArchivedWireAnswer as Row;
         let refusal = match answer {
-            Row::Written { version } => return Ok(Answer::Written { version: version.to_native() }),
+            Row::Written { version } => return Ok(Reply::Written { version: version.to_native() }),
             Row::ConditionFailed { condition } => {
-                return Ok(Answer::ConditionFailed { condition: condition.to_native() });
+                return Ok(Reply::ConditionFailed { condition: condition.to_native() });
             }
-            Row::NoValue => return Ok(Answer::Value(None)),
+            Row::NoValue => return Ok(Reply::Value(None)),
             Row::Value { version } => {
                 let version = version.to_native();
                 let value = self.payload()?;
-                return Ok(Answer::Value(Some(Versioned { version, value })));
+                return Ok(Reply::Value(Some(Versioned { version, value })));
             }
             Row::Rows { rows, more, view } => {
                 let rest = match view_of(view) {
@@ -359,10 +366,10 @@ impl<'a> Columns<'a> {
                     None if *more => Rest::More,
                     None => Rest::Nothing,
                 };
-                return Ok(Answer::Rows { rows: self.rows(rows.to_native())?, rest });
+                return Ok(Reply::Rows { rows: self.rows(rows.to_native())?, rest });
             }
-            Row::Done => return Ok(Answer::Done),
-            Row::Unknown { reason } => return Ok(Answer::Unknown(unknown_reason(*reason)?)),
+            Row::Done => return Ok(Reply::Done),
+            Row::Unknown { reason } => return Ok(Reply::Unknown(unknown_reason(*reason)?)),
             Row::Busy { reason } => Refusal::Busy(busy_reason(*reason)?),
             Row::NotLeader { leader } => {
                 Refusal::NotLeader { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
@@ -389,7 +396,7 @@ impl<'a> Columns<'a> {
             Row::BadChange => Refusal::BadChange { reason: self.text()? },
             Row::NotAMember { node } => Refusal::NotAMember { node: NodeId(node.to_native()) },
         };
-        Ok(Answer::Refused(refusal))
+        Ok(Reply::Refused(refusal))
     }
 
     fn rows(&mut self, count: u32) -> Result<Vec<Row>> {

@@ -7,13 +7,15 @@
 use super::archive::frame_head;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN};
-use crate::protocol::codec::OutFrame;
+use crate::error::explain;
+use crate::op::{Envelope, Op, Reply};
+use crate::protocol::codec::{Batch, OutFrame};
 use bytes::Bytes;
 use floe_os::throttled;
 use floe_raft::{Ack, Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::peer::{Beat, BeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Rest, ViewId};
+use floe_shard::peer::{Beat, BeatReply, PeerBatch, PeerMessage};
+use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest, ViewId};
 use floe_shard::{Epoch, ShardId};
 use floe_wal::Gather;
 use std::time::Duration;
@@ -28,6 +30,16 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
     let mut encoder = Encoder { payloads: Gather::with_expected_len(rows * ROW_BYTES), ..Encoder::default() };
     encoder.meta.messages.reserve_exact(rows);
     encoder.push_batch(batch);
+    encoder.finish()
+}
+
+/// Like [`encode`], for a batch that may have envelopes.
+pub fn encode_batch(batch: &Batch) -> OutFrame {
+    let mut encoder = Encoder::default();
+    encoder.push_batch(&batch.replicas);
+    for envelope in &batch.envelopes {
+        encoder.push_envelope(envelope);
+    }
     encoder.finish()
 }
 
@@ -55,11 +67,6 @@ const FULL_ROWS_FIRST: usize = 8;
 
 /// An upper bound on a message's encoded size.
 fn message_bytes(message: &PeerMessage) -> usize {
-    let payload = |len: usize| len + ITEM_BYTES;
-    let descriptor_bytes = |descriptor: &Descriptor| {
-        let Descriptor { range, replicas, .. } = descriptor;
-        payload(range.start.len()) + payload(range.end.len()) + ITEM_BYTES * replicas.len()
-    };
     let extra = match message {
         PeerMessage::Raft { message, .. } => match &message.body {
             Body::Append { entries, .. } => entries_bytes(Entries::of(entries)),
@@ -76,27 +83,44 @@ fn message_bytes(message: &PeerMessage) -> usize {
         },
         PeerMessage::DumpOffer { .. } | PeerMessage::DumpPull { .. } => 0,
         PeerMessage::Placement { descriptor, .. } => descriptor_bytes(descriptor),
-        PeerMessage::DumpChunk { data, .. } => payload(data.len()),
-        PeerMessage::Request { request, .. } => payload(request.size()) + ITEM_BYTES,
-        PeerMessage::Answer { answer, .. } => match answer {
-            Answer::Value(Some(value)) => payload(value.value.len()),
-            Answer::Rows { rows, .. } => {
+        PeerMessage::DumpChunk { data, .. } => payload_bytes(data.len()),
+    };
+    ROW_BYTES + ITEM_BYTES + extra
+}
+
+/// An upper bound on an envelope's encoded size.
+fn envelope_bytes(envelope: &Envelope) -> usize {
+    let extra = match envelope {
+        Envelope::Request { op, .. } => payload_bytes(op.size()) + ITEM_BYTES,
+        Envelope::Response { reply, .. } => match reply {
+            Reply::Value(Some(value)) => payload_bytes(value.value.len()),
+            Reply::Rows { rows, .. } => {
                 rows.iter().map(|row| row.key.len() + row.value.value.len() + 2 * ITEM_BYTES).sum()
             }
-            Answer::Refused(Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor }) => {
+            Reply::Refused(Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor }) => {
                 descriptor_bytes(descriptor)
             }
-            Answer::Refused(
+            Reply::Refused(
                 Refusal::BadCommand { reason }
                 | Refusal::Unavailable { reason }
-                | Refusal::Disabled { reason }
                 | Refusal::BadChange { reason }
                 | Refusal::Denied { reason },
-            ) => payload(reason.len()),
+            ) => payload_bytes(reason.len()),
+            Reply::Refused(refusal @ (Refusal::Stopped | Refusal::SpansShards { .. })) => {
+                payload_bytes(explain(refusal).len())
+            }
             _ => 0,
         },
     };
     ROW_BYTES + ITEM_BYTES + extra
+}
+
+fn payload_bytes(len: usize) -> usize {
+    len + ITEM_BYTES
+}
+
+fn descriptor_bytes(Descriptor { range, replicas, .. }: &Descriptor) -> usize {
+    payload_bytes(range.start.len()) + payload_bytes(range.end.len()) + ITEM_BYTES * replicas.len()
 }
 
 fn entries_bytes(entries: Entries<'_>) -> usize {
@@ -147,7 +171,7 @@ impl Encoder {
     /// Adds a batch. At most one batch before each [`Encoder::finish`] may contain heartbeats or responses to them.
     pub(crate) fn push_batch(&mut self, batch: &PeerBatch) {
         if let Some(beat) = &batch.beat
-            && self.reserve(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
+            && self.reserve(BEAT_BYTES + beat.groups.len() * BEAT_ROW_BYTES)
         {
             self.meta.beat = Some(wire_beat(beat));
         }
@@ -166,6 +190,21 @@ impl Encoder {
         if self.reserve(message_bytes(message)) {
             let row = self.message(message);
             self.push_row(row);
+        }
+    }
+
+    /// Adds an envelope of `OpClass::Shard`.
+    pub(crate) fn push_envelope(&mut self, envelope: &Envelope) {
+        if self.reserve(envelope_bytes(envelope)) {
+            let row = match *envelope {
+                Envelope::Request { id, remaining_ns, ref op } => {
+                    WireMessage::Request { id, unused: 0, remaining_ns, request: self.request(op) }
+                }
+                Envelope::Response { id, ref reply, .. } => {
+                    WireMessage::Answer { id, answer: self.answer(reply) }
+                }
+            };
+            self.meta.messages.push(row);
         }
     }
 
@@ -318,15 +357,6 @@ impl Encoder {
                 route: route(*shard, *from, *to),
                 descriptor: self.descriptor(descriptor),
             },
-            PeerMessage::Request { id, origin, remaining_ns, request } => WireMessage::Request {
-                id: *id,
-                origin: origin.0,
-                remaining_ns: *remaining_ns,
-                request: self.request(request),
-            },
-            PeerMessage::Answer { id, answer } => {
-                WireMessage::Answer { id: *id, answer: self.answer(answer) }
-            }
         }
     }
 
@@ -350,7 +380,6 @@ impl Encoder {
             Body::Heartbeat { commit, read_round, stamp } => {
                 WireBody::Heartbeat { commit: *commit, read_round: *read_round, stamp: leader_stamp(*stamp) }
             }
-            Body::Quiesce { last } => WireBody::Quiesce { last: wire_mark(*last) },
             Body::HeartbeatReply { read_round, stamp } => {
                 WireBody::HeartbeatReply { read_round: *read_round, stamp: follower_stamp(*stamp) }
             }
@@ -413,21 +442,16 @@ impl Encoder {
             })
     }
 
-    fn request(&mut self, request: &Request) -> WireRequest {
-        match request {
-            Request::Write { shard, command } => {
+    fn request(&mut self, op: &Op) -> WireRequest {
+        match op {
+            Op::Write { shard, command } => {
                 self.push_payload(command);
                 WireRequest::Write { shard: shard.0 }
             }
-            Request::Read { shard, range_epoch, query, consistency } => {
+            Op::Read { shard, range_epoch, query, consistency } => {
                 let shard = shard.0;
                 let range_epoch = *range_epoch;
                 let consistency = wire_consistency(*consistency);
-                if let Some((key, payload)) = query.as_custom() {
-                    self.push_payload(key);
-                    self.push_payload(payload);
-                    return WireRequest::Query { shard, range_epoch, consistency };
-                }
                 match query {
                     Query::Get { key } => {
                         self.push_payload(key);
@@ -448,27 +472,36 @@ impl Encoder {
                     }
                 }
             }
-            Request::TransferLeadership { shard, to } => {
+            Op::TransferLeadership { shard, to } => {
                 WireRequest::TransferLeadership { shard: shard.0, to: to.0 }
             }
-            Request::ChangeMembers { shard, changes, force } => {
+            Op::ChangeMembers { shard, changes, force } => {
                 let numbers = changes.iter().flat_map(|change| [change.node.0, change.to as u64]);
                 self.meta.members.extend(numbers);
                 WireRequest::ChangeMembers { shard: shard.0, changes: narrow(changes.len()), force: *force }
             }
+            Op::Query { route, key, payload, consistency } => {
+                self.push_payload(key);
+                self.push_payload(payload);
+                let consistency = wire_consistency(*consistency);
+                WireRequest::Query { shard: route.shard.0, range_epoch: route.range_epoch, consistency }
+            }
+            Op::Leader(..) | Op::Transact(..) | Op::Snapshot { .. } | Op::Holder(..) | Op::Meta(_) => {
+                unreachable!("an op of class {:?} in a batch frame", op.class())
+            }
         }
     }
 
-    fn answer(&mut self, answer: &Answer) -> WireAnswer {
-        match answer {
-            Answer::Written { version } => WireAnswer::Written { version: *version },
-            Answer::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
-            Answer::Value(None) => WireAnswer::NoValue,
-            Answer::Value(Some(value)) => {
+    fn answer(&mut self, reply: &Reply) -> WireAnswer {
+        match reply {
+            Reply::Written { version } => WireAnswer::Written { version: *version },
+            Reply::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
+            Reply::Value(None) => WireAnswer::NoValue,
+            Reply::Value(Some(value)) => {
                 self.push_payload(&value.value);
                 WireAnswer::Value { version: value.version }
             }
-            Answer::Rows { rows, rest } => {
+            Reply::Rows { rows, rest } => {
                 for row in rows {
                     self.push_payload(&row.key);
                     self.push_payload(&row.value.value);
@@ -481,9 +514,14 @@ impl Encoder {
                 let more = *rest != Rest::Nothing;
                 WireAnswer::Rows { rows: narrow(rows.len()), more, view: wire_view(view) }
             }
-            Answer::Done => WireAnswer::Done,
-            Answer::Refused(refusal) => self.refusal(refusal),
-            Answer::Unknown(reason) => WireAnswer::Unknown { reason: *reason as u8 },
+            Reply::Done => WireAnswer::Done,
+            Reply::Refused(refusal) => self.refusal(refusal),
+            Reply::Unknown(reason) => WireAnswer::Unknown { reason: *reason as u8 },
+            Reply::Leader(_)
+            | Reply::View(_)
+            | Reply::Snapshot(_)
+            | Reply::Checkpoints(_)
+            | Reply::Meta(_) => self.answer(&Reply::MISMATCHED),
         }
     }
 
@@ -497,13 +535,13 @@ impl Encoder {
             Refusal::OutOfRange { descriptor } => {
                 WireAnswer::OutOfRange { descriptor: self.descriptor(descriptor) }
             }
-            Refusal::NoSuchShard { shard } => WireAnswer::NoSuchShard { shard: shard.0 },
+            Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => {
+                WireAnswer::NoSuchShard { shard: shard.0 }
+            }
             Refusal::BadCommand { reason } => self.with_text(reason, WireAnswer::BadCommand),
             Refusal::Overwritten => WireAnswer::Overwritten,
             Refusal::DeadlinePassed => WireAnswer::DeadlinePassed,
-            Refusal::Unavailable { reason } | Refusal::Disabled { reason } => {
-                self.with_text(reason, WireAnswer::Unavailable)
-            }
+            Refusal::Unavailable { reason } => self.with_text(reason, WireAnswer::Unavailable),
             Refusal::NotAMember { node } => WireAnswer::NotAMember { node: node.0 },
             Refusal::TooStale { age } => {
                 WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
@@ -514,14 +552,9 @@ impl Encoder {
             Refusal::Aborted => WireAnswer::Aborted,
             Refusal::ViewGone => WireAnswer::ViewGone,
             Refusal::BadChange { reason } => self.with_text(reason, WireAnswer::BadChange),
-            other => {
-                // `Refusal` is non-exhaustive, and this variant has no encoding. `Unavailable` is a safe
-                // substitute, because every refusal means that the request had no effect.
-                throttled!(ERROR, "cannot encode a rejection; sending 'unavailable' instead", ?other);
-                self.with_text(
-                    "rejected for a reason that this version cannot encode",
-                    WireAnswer::Unavailable,
-                )
+            Refusal::Merging => WireAnswer::Busy { reason: BusyReason::MemberChange as u8 },
+            Refusal::Stopped | Refusal::SpansShards { .. } => {
+                self.with_text(&explain(refusal), WireAnswer::Unavailable)
             }
         }
     }
@@ -598,18 +631,7 @@ fn wire_beat(beat: &Beat) -> WireBeat {
         read_rounds: rows.iter().map(|row| row.read_round).collect(),
         sent_at_ns: rows.iter().map(|row| row.stamp.sent_at_ns).collect(),
         echoes: rows.iter().map(|row| row.stamp.echo).collect(),
-        quiet: wire_quiet(&beat.quiet),
-    }
-}
-
-fn wire_quiet(rows: &[GroupQuiet]) -> WireQuiet {
-    WireQuiet {
-        shards: rows.iter().map(|row| row.shard.0).collect(),
-        from: rows.iter().map(|row| row.from.get()).collect(),
-        to: rows.iter().map(|row| row.to.get()).collect(),
-        terms: rows.iter().map(|row| row.term).collect(),
-        last_terms: rows.iter().map(|row| row.last.term).collect(),
-        last_indices: rows.iter().map(|row| row.last.index).collect(),
+        retired: WireRetired::default(),
     }
 }
 

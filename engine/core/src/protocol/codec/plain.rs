@@ -2,8 +2,8 @@
 //! traffic between clients and nodes.
 //!
 //! On the wire they are short rows of 24 bytes, or ordinary rows of 120 bytes for a request whose numbers are too
-//! large. In memory they take a third of the space of a
-//! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no separate allocation.
+//! large. In memory they take a third of the space of an
+//! [`Envelope`](crate::op::Envelope), and their keys and commands need no separate allocation.
 //!
 //! A transaction's get of one key is a short row too, and so is a response without a lock. Any
 //! other response to it comes in a control frame, like those to the transaction's other requests.
@@ -12,10 +12,10 @@ use super::archive::frame_head;
 use super::encode::wire_consistency;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
-use crate::op::Op;
+use crate::op::{OP_BYTES, Op, Reply};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
+use floe_shard::request::{Consistency, Query, Versioned};
 use floe_shard::transaction::{Access, Reads, SmallBytes, Span};
 use floe_shard::{LeaderRequest, Route, ShardId};
 
@@ -43,18 +43,18 @@ impl PlainRequest {
     }
 
     /// Combines the request with its payload.
-    pub fn with(self, payload: Bytes) -> Request {
+    pub fn with(self, payload: Bytes) -> Op {
         match self {
             Self::Get { shard, range_epoch, consistency } => {
-                Request::Read { shard, range_epoch, query: Query::Get { key: payload }, consistency }
+                Op::Read { shard, range_epoch, query: Query::Get { key: payload }, consistency }
             }
-            Self::Write { shard } => Request::Write { shard, command: payload },
+            Self::Write { shard } => Op::Write { shard, command: payload },
         }
     }
 
-    /// The [`Request::size`] of a plain request with this payload.
+    /// The [`Op::size`] of a plain request with this payload.
     pub fn size(payload: &[u8]) -> usize {
-        size_of::<Request>() + payload.len()
+        OP_BYTES + payload.len()
     }
 }
 
@@ -103,7 +103,7 @@ pub enum PlainAnswer {
     Value(Option<Versioned>),
 }
 
-impl From<PlainAnswer> for Answer {
+impl From<PlainAnswer> for Reply {
     fn from(answer: PlainAnswer) -> Self {
         match answer {
             PlainAnswer::Written { version } => Self::Written { version },
@@ -161,7 +161,7 @@ impl PlainFrames {
             }
             PlainRequest::Write { shard } => WireRequest::Write { shard: shard.0 },
         };
-        self.push_full(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
+        self.push_full(WireMessage::Request { id, unused: 0, remaining_ns, request }, Some(payload));
     }
 
     /// Adds a transaction's get. Returns false, and adds nothing, if it does not fit a short row.

@@ -1,17 +1,17 @@
 //! Tests of the wire codec: round trips of random batches, corrupt frames and size limits.
 
 use super::*;
+use crate::op::{Op, OpClass, Reply};
 use crate::seam::OutFrame;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
-use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 use floe_shard::request::{
-    Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Rest, Row, Seat, UnknownReason,
-    Versioned, ViewId,
+    BusyReason, Consistency, MemberChange, Query, Refusal, Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
-use floe_shard::{Epoch, NodeId, ShardId};
+use floe_shard::{Epoch, NodeId, Route, ShardId};
 use rkyv::util::AlignedVec;
 use std::assert_matches;
 use std::time::Duration;
@@ -109,7 +109,6 @@ impl BatchGenerator {
                 stamp: self.leader_stamp(),
             },
             7 => Body::HeartbeatReply { read_round: self.number(), stamp: self.follower_stamp() },
-            14 => Body::Quiesce { last: self.mark() },
             8 => Body::TimeoutNow,
             9 => Body::ReadIndex { context: self.number() },
             10 => Body::ReadIndexReply { context: self.number(), index: self.number() },
@@ -130,7 +129,7 @@ impl BatchGenerator {
         }
     }
 
-    fn request(&mut self) -> Request {
+    fn request(&mut self) -> Op {
         let consistency = match self.below(4) {
             0 => Consistency::Linearizable,
             1 => Consistency::LinearizableLocal,
@@ -140,15 +139,15 @@ impl BatchGenerator {
         let shard = self.shard();
         let range_epoch = self.number();
         match self.below(6) {
-            0 => Request::Write { shard, command: self.bytes() },
-            5 => Request::Read {
-                shard,
-                range_epoch,
-                query: Query::custom(self.bytes(), self.bytes()),
+            0 => Op::Write { shard, command: self.bytes() },
+            5 => Op::Query {
+                route: Route { shard, range_epoch },
+                key: self.bytes(),
+                payload: self.bytes(),
                 consistency,
             },
-            1 => Request::Read { shard, range_epoch, query: Query::Get { key: self.bytes() }, consistency },
-            2 => Request::Read {
+            1 => Op::Read { shard, range_epoch, query: Query::Get { key: self.bytes() }, consistency },
+            2 => Op::Read {
                 shard,
                 range_epoch,
                 query: Query::Scan {
@@ -168,9 +167,9 @@ impl BatchGenerator {
                 };
                 let count = self.below(4);
                 let changes = (0..count).map(|_| one(self)).collect();
-                Request::ChangeMembers { shard, changes, force: self.flag() }
+                Op::ChangeMembers { shard, changes, force: self.flag() }
             }
-            _ => Request::TransferLeadership { shard, to: self.node() },
+            _ => Op::TransferLeadership { shard, to: self.node() },
         }
     }
 
@@ -205,12 +204,12 @@ impl BatchGenerator {
         Versioned { version: self.number(), value: self.bytes() }
     }
 
-    fn answer(&mut self) -> Answer {
+    fn answer(&mut self) -> Reply {
         let refusal = match self.below(23) {
-            0 => return Answer::Written { version: self.number() },
-            1 => return Answer::ConditionFailed { condition: self.next() as u32 },
-            2 => return Answer::Value(None),
-            3 => return Answer::Value(Some(self.versioned())),
+            0 => return Reply::Written { version: self.number() },
+            1 => return Reply::ConditionFailed { condition: self.next() as u32 },
+            2 => return Reply::Value(None),
+            3 => return Reply::Value(Some(self.versioned())),
             4 => {
                 let row = |this: &mut Self| Row { key: this.bytes(), value: this.versioned() };
                 let rows = (0..self.below(9)).map(|_| row(self)).collect();
@@ -219,14 +218,14 @@ impl BatchGenerator {
                     1 => Rest::More,
                     _ => Rest::Held(self.view()),
                 };
-                return Answer::Rows { rows, rest };
+                return Reply::Rows { rows, rest };
             }
-            5 => return Answer::Done,
+            5 => return Reply::Done,
             6 => {
                 use UnknownReason as U;
                 let all =
                     [U::DeadlinePassed, U::Disconnected, U::LeadershipLost, U::ShuttingDown, U::BadAnswer];
-                return Answer::Unknown(all[self.below(5) as usize]);
+                return Reply::Unknown(all[self.below(5) as usize]);
             }
             7 => {
                 use BusyReason as B;
@@ -260,7 +259,20 @@ impl BatchGenerator {
             19 => Refusal::TooStale { age: Some(Duration::from_nanos(self.number().min(u64::MAX - 1))) },
             _ => Refusal::NotAMember { node: self.node() },
         };
-        Answer::Refused(refusal)
+        Reply::Refused(refusal)
+    }
+
+    fn envelope(&mut self) -> Envelope {
+        let id = self.number();
+        if self.below(3) == 0 {
+            Envelope::Request { id, remaining_ns: self.number(), op: self.request() }
+        } else {
+            Envelope::Response { id, class: OpClass::Shard, reply: self.answer() }
+        }
+    }
+
+    fn batch_with_envelopes(&mut self) -> Batch {
+        Batch { replicas: self.batch(), envelopes: (0..self.below(6)).map(|_| self.envelope()).collect() }
     }
 
     fn message(&mut self) -> PeerMessage {
@@ -286,13 +298,6 @@ impl BatchGenerator {
                 let data = self.bytes();
                 PeerMessage::DumpChunk { shard, from, to, generation, offset, data }
             }
-            3 => PeerMessage::Request {
-                id: self.number(),
-                origin: self.node(),
-                remaining_ns: self.number(),
-                request: self.request(),
-            },
-            4 | 5 => PeerMessage::Answer { id: self.number(), answer: self.answer() },
             _ => {
                 let term = self.below(1 << 50);
                 let message = Message { from, to, term, body: self.body(term) };
@@ -366,15 +371,7 @@ impl BatchGenerator {
             stamp: this.leader_stamp(),
         };
         let groups = (0..self.below(5)).map(|_| group(self)).collect();
-        let quiet = |this: &mut Self| GroupQuiet {
-            shard: this.shard(),
-            from: this.id(),
-            to: this.id(),
-            term: this.number(),
-            last: this.mark(),
-        };
-        let quiet = (0..self.below(5)).map(|_| quiet(self)).collect();
-        Beat { boot_epoch: self.number(), groups, quiet }
+        Beat { boot_epoch: self.number(), groups }
     }
 
     fn beat_reply(&mut self) -> BeatReply {
@@ -404,7 +401,7 @@ fn flatten(frame: &OutFrame) -> Vec<u8> {
 }
 
 /// Decodes the bytes of one connection as a driver does.
-fn receive(mut wire: &[u8]) -> Result<Vec<PeerBatch>, CodecError> {
+fn receive(mut wire: &[u8]) -> Result<Vec<Batch>, CodecError> {
     let mut batches = Vec::new();
     while !wire.is_empty() {
         let header = wire.first_chunk().ok_or(CodecError::Inconsistent("test: truncated header"))?;
@@ -424,7 +421,7 @@ fn aligned(body: &[u8]) -> Bytes {
     Bytes::from_owner(aligned)
 }
 
-fn decode_body(head: &FrameHead, body: &[u8]) -> Result<PeerBatch, CodecError> {
+fn decode_body(head: &FrameHead, body: &[u8]) -> Result<Batch, CodecError> {
     check_body(head, body)?;
     decode(aligned(body))
 }
@@ -433,8 +430,8 @@ fn decode_body(head: &FrameHead, body: &[u8]) -> Result<PeerBatch, CodecError> {
 fn random_batches_round_trip() {
     for seed in 1..=1500 {
         let mut generator = BatchGenerator::new(seed);
-        let batch = generator.batch();
-        let frame = encode(&batch);
+        let batch = generator.batch_with_envelopes();
+        let frame = encode_batch(&batch);
         let wire = flatten(&frame);
         assert_eq!(wire.len(), frame.len(), "seed {seed}");
         assert_eq!(receive(&wire), Ok(vec![batch]), "seed {seed}");
@@ -448,7 +445,7 @@ fn short_rows_round_trip_and_save_space() {
         let batch = BatchGenerator::new(seed).busy_batch();
         let wire = flatten(&encode_for_peer(&batch));
         saved += encode(&batch).len() as i64 - wire.len() as i64;
-        assert_eq!(decode(aligned(&wire[HEADER_LEN..])).unwrap(), batch, "seed {seed}");
+        assert_eq!(decode(aligned(&wire[HEADER_LEN..])).unwrap().replicas, batch, "seed {seed}");
     }
     assert!(saved > 300 * 1000, "short rows saved only {saved} bytes");
 }
@@ -482,7 +479,7 @@ fn payloads_are_aligned_and_big_ones_are_not_copied() {
     let frame = encode(&batch);
     assert_eq!(frame.parts.len(), 3);
     assert_eq!(frame.parts[1].as_ptr(), big.as_ptr());
-    for message in &receive(&flatten(&frame)).unwrap()[0].messages {
+    for message in &receive(&flatten(&frame)).unwrap()[0].replicas.messages {
         let PeerMessage::DumpChunk { data, .. } = message else { panic!("{message:?}") };
         assert!((data.as_ptr() as usize).is_multiple_of(8));
     }
@@ -512,7 +509,7 @@ fn decoding_garbage_with_a_valid_checksum_never_panics() {
     for seed in 1..=400 {
         let mut generator = BatchGenerator::new(seed);
         let wire = flatten(&if seed <= 300 {
-            encode(&generator.batch())
+            encode_batch(&generator.batch_with_envelopes())
         } else {
             encode_for_peer(&generator.busy_batch())
         });
@@ -556,7 +553,7 @@ fn oversized_batch_is_split_into_several_frames() {
     let mut generator = BatchGenerator::new(77);
     let messages: Vec<_> = (0..11).map(chunk).collect();
     let batch = PeerBatch { beat: Some(generator.beat()), beat_reply: None, messages };
-    let got = receive(&flatten(&encode(&batch))).unwrap();
+    let got = Vec::from_iter(receive(&flatten(&encode(&batch))).unwrap().into_iter().map(|got| got.replicas));
     assert_eq!(got.len(), 3);
     assert_eq!(got[0].beat, batch.beat);
     assert!(got[1..].iter().all(|batch| batch.beat.is_none()));

@@ -63,19 +63,11 @@ pub(super) struct WireBeat {
     pub(super) read_rounds: Vec<u64>,
     pub(super) sent_at_ns: Vec<u64>,
     pub(super) echoes: Vec<u64>,
-    pub(super) quiet: WireQuiet,
+    pub(super) retired: WireRetired,
 }
 
-/// The groups that become quiescent, with one column per field.
-#[derive(Archive, Serialize, Default)]
-pub(super) struct WireQuiet {
-    pub(super) shards: Vec<u64>,
-    pub(super) from: Vec<u64>,
-    pub(super) to: Vec<u64>,
-    pub(super) terms: Vec<u64>,
-    pub(super) last_terms: Vec<u64>,
-    pub(super) last_indices: Vec<u64>,
-}
+/// Six columns that every supported release leaves empty. They keep the size of [`WireBeat`].
+pub(super) type WireRetired = [Vec<u64>; 6];
 
 /// The responses to Raft heartbeats, with one column per field.
 #[derive(Archive, Serialize, Default)]
@@ -124,7 +116,8 @@ pub(super) enum WireMessage {
     DumpOffer { route: WireRoute, term: u64, generation: u64, mark: WireMark, len: u64 },
     DumpPull { route: WireRoute, generation: u64, offset: u64, len: u32 },
     DumpChunk { route: WireRoute, generation: u64, offset: u64 },
-    Request { id: u64, origin: u64, remaining_ns: u64, request: WireRequest },
+    // `unused` is 0, and receivers ignore it.
+    Request { id: u64, unused: u64, remaining_ns: u64, request: WireRequest },
     Answer { id: u64, answer: WireAnswer },
     Placement { route: WireRoute, descriptor: WireDescriptor },
     ShortRows(Vec<ShortRow>),
@@ -132,7 +125,7 @@ pub(super) enum WireMessage {
     ShortAnswers(Vec<ShortAnswer>),
 }
 
-/// A compact row for a client's get or write, from protocol 8 on. A full-size row is about as long as a typical put.
+/// A compact row for a client's get or write. A full-size row is about as long as a typical put.
 #[derive(Archive, Serialize)]
 pub(super) struct ShortRequest {
     pub(super) id: u64,
@@ -152,13 +145,13 @@ pub(super) enum ShortRequestKind {
     LinearizableGet,
     LinearizableLocalGet,
     AnyAgeGet,
-    /// A transaction's get, from protocol 9 on. The 16 bytes of its reader's id precede the key.
+    /// A transaction's get. The 16 bytes of its reader's id precede the key.
     UnlockedGet {
         accepts_decided: bool,
     },
 }
 
-/// A compact row for the response to a successful get or write, from protocol 8 on.
+/// A compact row for the response to a successful get or write.
 #[derive(Archive, Serialize)]
 pub(super) struct ShortAnswer {
     pub(super) id: u64,
@@ -184,7 +177,7 @@ pub(super) enum ShortAnswerKind {
     },
 }
 
-/// A compact row for an append or an acknowledgement whose numbers are small, from protocol 7 on. With thousands of
+/// A compact row for an append or an acknowledgement whose numbers are small. With thousands of
 /// groups, puts are rarely batched and each needs four such messages, so full-size rows would make up most of the
 /// traffic.
 #[derive(Archive, Serialize)]
@@ -256,6 +249,7 @@ impl ShortRow {
 }
 
 #[derive(Archive, Serialize)]
+#[expect(dead_code, reason = "`Retired` is a placeholder")]
 pub(super) enum WireBody {
     PreVote {
         last: WireMark,
@@ -315,9 +309,8 @@ pub(super) enum WireBody {
     ReadIndexRefused {
         context: u64,
     },
-    Quiesce {
-        last: WireMark,
-    },
+    /// No supported release sends this. It keeps the number of the next variant.
+    Retired,
     AppendRefused {
         matched: u64,
         stamp: WireFollowerStamp,
@@ -370,7 +363,7 @@ pub(super) enum WireRequest {
         changes: u32,
         force: bool,
     },
-    /// A query of a custom state machine, from protocol 6 on. Takes two payloads: the key and the query.
+    /// A query of a custom state machine. Takes two payloads: the key and the query.
     Query {
         shard: u64,
         range_epoch: u64,
@@ -434,7 +427,7 @@ pub(super) enum WireAnswer {
     },
     /// Only sent over TLS.
     Denied,
-    /// This and the next variant are only sent between the nodes of a cluster with transactions.
+    /// This and the next variant are only sent between nodes.
     Locked {
         leader: Option<u64>,
     },
@@ -455,7 +448,6 @@ pub(super) struct WireDescriptor {
 pin! {
     ArchivedWireBatch = 296, 8;
     ArchivedWireBeat = 120, 8;
-    ArchivedWireQuiet = 48, 4;
     ArchivedWireBeatReply = 72, 8;
     ArchivedWireMark = 16, 8;
     ArchivedWireLeaderStamp = 16, 8;

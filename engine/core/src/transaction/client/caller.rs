@@ -55,7 +55,7 @@ impl Caller {
     pub async fn send_with_retries(&self, request: &Op, deadline: Nanos) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
-            match self.port.send(request.clone(), deadline).await.outcome() {
+            match self.port.send(request.clone(), deadline).await.outcome_with_version() {
                 Err(Reply::Refused(Refusal::NotLeader { .. })) => backoff.wait(&*self.port, deadline).await?,
                 result => return result,
             }
@@ -161,11 +161,10 @@ impl Caller {
     /// that the outcome is still unknown.
     async fn probe(
         &self,
-        Transact { batch, primary, .. }: &Transact,
+        Transact { primary, .. }: &Transact,
         stamp: Stamp,
         deadline: Nanos,
     ) -> Option<Reply> {
-        let has_appends = batch.has_appends();
         // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
         let mut backoff = Backoff::default();
@@ -177,8 +176,7 @@ impl Caller {
                 let command = stamped(&plain, Some(stamp));
                 self.port.send(Op::Write { shard: shard.shard, command }, until)
             };
-            let outcome = |reply: Reply| reply.outcome_of_step(has_appends);
-            match self.port.route_with(&position, until, send, outcome).await {
+            match self.port.route_with(&position, until, send, Reply::outcome_with_version).await {
                 Ok((_, reply)) => return Some(reply),
                 Err(Reply::Refused(
                     Refusal::Forgotten { .. } | Refusal::Denied { .. } | Refusal::BadCommand { .. },

@@ -84,8 +84,7 @@ impl ListReader<'_> {
         let bytes_max = limit(PAGE_BYTES_MAX.into()) as u32;
         let query = Query::Scan { start, end, limit: 0, bytes_max, reverse: false, view };
         let consistency = Consistency::Linearizable;
-        let request =
-            Op::Read { shard: ShardId(shard), range_epoch: 1, query, consistency, is_keys_only: false };
+        let request = Op::Read { shard: ShardId(shard), range_epoch: 1, query, consistency };
         // Giving up would waste the writers' pause.
         let mut backoff = Backoff::default();
         loop {

@@ -289,7 +289,7 @@ fn request_for(view: &HeldView, KeyRange { start, end }: KeyRange, options: &Rea
         query.set_keys_only();
     }
     let consistency = Consistency::Linearizable;
-    Op::Read { shard: ShardId(view.shard), range_epoch: 1, query, consistency, is_keys_only }
+    Op::Read { shard: ShardId(view.shard), range_epoch: 1, query, consistency }
 }
 
 impl Drop for Views {

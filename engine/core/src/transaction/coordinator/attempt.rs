@@ -100,11 +100,10 @@ impl Attempt<'_> {
                 "`Commit` must name every other part of {:?}",
                 self.id
             );
-            let has_appends = part.has_appends();
             let command = self.encode_commit(part, primary_route, &prepared);
             let tries = if prepared.is_empty() { 1 } else { BUSY_TRIES };
             let reply = self.write_while_busy(primary_route, command, tries, self.deadline).await;
-            result = conditions.translate(reply.outcome_of_step(has_appends));
+            result = conditions.translate(reply.outcome_with_version());
         }
 
         // If the outcome of `Commit` is unknown, the transaction may have committed, and an abort would lose some
@@ -149,7 +148,7 @@ impl Attempt<'_> {
             if is_busy && combined == Ok(Reply::Done) {
                 reply = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, deadline)).await;
             }
-            let result = conditions.translate(reply.outcome_of_step(false));
+            let result = conditions.translate(reply.outcome());
             self.staging.on_result(self.port.now(), route.shard, &result);
 
             // A `Prepare` whose outcome is unknown may have taken its locks.
@@ -254,7 +253,7 @@ impl Attempt<'_> {
         let mut primary_doubt = None;
         let mut other_doubt = None;
         for (at, (SentStage { reply, route, conditions }, span)) in sent.into_iter().zip(spans).enumerate() {
-            let result = conditions.translate(reply.await.outcome_of_step(false));
+            let result = conditions.translate(reply.await.outcome());
             self.staging.on_result(self.port.now(), route.shard, &result);
             match result {
                 Ok(Reply::Done) => staged.push(span),

@@ -4,7 +4,7 @@ use super::Coordinator;
 use crate::metrics::CoreMetrics;
 use crate::op::{Op, Outcome, Reply};
 use crate::placement::ClusterState;
-use crate::protocol::transaction::LockedKey;
+use crate::protocol::control::LockedKey;
 use crate::routing::port::Port;
 use crate::seam::StartReport;
 use floe_raft::Nanos;

@@ -3,7 +3,7 @@
 //! A leader reports each overdue part as waiting for its primary. That says nothing if the part is the primary's own,
 //! which waits for the other shards of its transaction. Only the node's `Resolver` learns which of them is silent.
 
-use crate::protocol::transaction::LockedKey;
+use crate::protocol::control::LockedKey;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use parking_lot::Mutex;

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::routing::port::MS;
-use floe_shard::output::Output;
 use floe_shard::transaction::{Access, Pages, Reads, Span, Ticket, Token};
 use floe_shard::{
     CoreAddr, LeaderReply, LeaderRequest, MemoryStore, MultiRaft, NodeId, RequestId, Route, ShardConfig,
@@ -39,9 +38,9 @@ impl Leader {
     fn run_for(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now += MS;
-            let mut output = Output::default();
+            let mut output = floe_shard::testing::Turns::default();
             self.multi.tick(self.now);
-            self.multi.collect(self.now, &mut output);
+            output.run(&mut self.multi, self.now);
             self.multi.persisted(&output.persists);
             // This asks for a view, as a reader would.
             self.cells.load(ROUTE.shard, Consistency::Linearizable);

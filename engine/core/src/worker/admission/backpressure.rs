@@ -166,17 +166,6 @@ impl Backpressure {
         multi: &mut MultiRaft,
     ) {
         let is_disk_low = config.disk.fill() > Fill::Sufficient;
-        if now >= self.pass_at
-            && let Some((shard, bytes)) = multi.take_out_of_room()
-        {
-            throttled!(
-                ERROR,
-                "replica cannot catch up: not enough disk space for its snapshot",
-                node = config.me.node.0,
-                shard = shard.0,
-                bytes
-            );
-        }
 
         // Until then, the replicas keep their snapshots from the WAL, so that they can free segments without a file.
         if !self.has_had_room && !is_disk_low && wal.has_all_spares() {

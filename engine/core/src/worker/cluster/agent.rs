@@ -383,15 +383,6 @@ fn check_for_splits(cluster_state: &ClusterState, shards: &[ShardId], cx: &mut C
     let limits = SplitLimits { bytes: registry.policy.split_bytes, requests, window_ns };
     let may_split = |range: &KeyRange| registry.pin_of(range).is_none_or(|pin| pin.may_split);
     cx.multi.look_for_splits_among(cx.now, shards, limits, may_split);
-    for (shard, why) in cx.multi.take_split_failures() {
-        throttled!(
-            WARN,
-            "cannot split an oversized shard",
-            node = cx.config.me.node.0,
-            shard = shard.0,
-            error = why
-        );
-    }
 }
 
 /// Takes as much news as fits into one report.

@@ -13,18 +13,19 @@ use crate::worker::context::Context;
 use crate::worker::startup::bootstrap::Bootstrap;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::ownership::Service;
-use floe_shard::{CoreAddr, Descriptor, KeyRange, NodeId, ShardId, SplitEvent};
+use floe_shard::{CoreAddr, Descriptor, Event, KeyRange, NodeId, ShardId, SplitEvent};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// If shards may have merged, a node asks its peers for ranges at least once per this many report intervals.
 const POLL_INTERVALS_MAX: Nanos = 10;
 
-/// Dispatches the replicas' split events. Called in each turn, after the views have been published.
-pub(crate) fn dispatch_split_events(bootstrap: &Bootstrap, cx: &mut Context) {
+/// Takes the split events out of a turn's events, and dispatches them. The turn's views must be published.
+pub(crate) fn dispatch_split_events(events: &mut Vec<Event>, bootstrap: &Bootstrap, cx: &mut Context) {
     let mut ranges = Vec::new();
     let cores = cx.config.cores;
-    for event in cx.multi.take_split_events() {
+    for event in events.extract_if(.., |event| matches!(event, Event::Split(_))) {
+        let Event::Split(event) = event else { continue };
         match event {
             SplitEvent::Range(descriptor) => ranges.push(descriptor),
             SplitEvent::Half(half) => {

@@ -1,10 +1,9 @@
 //! Dispatches the messages from other nodes' cores to the components that handle them.
 
 use crate::metrics::add;
-use crate::op::{MetaResult, Op, OpClass};
-use crate::protocol::codec::{self, BatchPart};
+use crate::op::{Envelope, MetaResult, Op, OpClass};
+use crate::protocol::codec::{self, Batch, BatchPart};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use crate::protocol::transaction::TransactionMessage;
 use crate::worker::cluster::agent::Agent;
 use crate::worker::context::Context;
 use crate::worker::replicas::sink::EncodingSink;
@@ -14,7 +13,7 @@ use crate::worker::startup::bootstrap::Bootstrap;
 use crate::worker::stopping::{Stopping, on_farewell};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, Output, PeerBatch, PeerMessage, RequestId};
+use floe_shard::{CoreAddr, Output, RequestId};
 use std::sync::Arc;
 
 /// The components that receive messages from peers.
@@ -29,15 +28,15 @@ impl Inbox<'_> {
     /// Handles a batch frame. Steady replicas are stepped right away, and add to the turn's `output`.
     pub(crate) fn on_frame(&mut self, from: CoreAddr, body: Bytes, output: &mut Output, cx: &mut Context) {
         if !cx.config.shortcuts.fast_path {
-            if let Some(mut batch) = receive(from, codec::decode(body), cx) {
-                self.on_batch(from, &mut batch, cx);
+            if let Some(batch) = receive(from, codec::decode(body), cx) {
+                self.on_batch(from, batch, cx);
             }
             return;
         }
 
         cx.connections.record_received(from);
         let read = codec::read_parts(&body, |part| match part {
-            BatchPart::Messages(mut batch) => self.on_batch(from, &mut batch, cx),
+            BatchPart::Messages(batch) => self.on_batch(from, batch, cx),
             BatchPart::ShortRows(rows) => {
                 let sink = &mut EncodingSink { wal: cx.wal, outbox: cx.outbox };
                 cx.multi.receive_messages(cx.now, from, rows, output, sink);
@@ -47,32 +46,23 @@ impl Inbox<'_> {
     }
 
     /// Passes a batch's requests and responses to the router, and everything else to the replicas.
-    fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
-        let is_for_worker =
-            |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
-        for message in batch.messages.extract_if(.., is_for_worker) {
-            match message {
-                PeerMessage::Request { id, remaining_ns, request, .. } => {
-                    self.admit(from, id, remaining_ns, request.into(), cx);
-                }
-                PeerMessage::Answer { id, answer } => {
-                    self.router.on_answer(RequestId(id), answer.into(), Some(from), cx);
-                }
-                _ => unreachable!("only requests and answers are taken out"),
-            }
+    fn on_batch(&mut self, from: CoreAddr, mut batch: Batch, cx: &mut Context) {
+        for envelope in batch.envelopes {
+            self.on_envelope(from, envelope, cx);
         }
-        if !batch.is_empty() {
-            cx.multi.receive_in_place(cx.now, from, batch);
+        if !batch.replicas.is_empty() {
+            cx.multi.receive(cx.now, from, &mut batch.replicas);
         }
     }
 
-    fn on_transaction(&mut self, from: CoreAddr, message: TransactionMessage, cx: &mut Context) {
-        match message {
-            TransactionMessage::Request(id, remaining_ns, op) => {
-                self.admit(from, id, remaining_ns, op.into(), cx)
+    fn on_envelope(&mut self, from: CoreAddr, envelope: Envelope, cx: &mut Context) {
+        match envelope {
+            Envelope::Request { id, remaining_ns, op } => self.admit(from, id, remaining_ns, op, cx),
+            Envelope::Response { id, class: OpClass::Shard, reply } => {
+                self.router.on_answer(RequestId(id), reply, Some(from), cx)
             }
-            TransactionMessage::Reply(id, result) => {
-                self.router.on_reply(RequestId(id), from, OpClass::Coordination, result.into(), cx)
+            Envelope::Response { id, class, reply } => {
+                self.router.on_reply(RequestId(id), from, class, reply, cx)
             }
         }
     }
@@ -136,7 +126,7 @@ impl Inbox<'_> {
             },
             ControlMessage::Transactions(messages) => {
                 for message in messages {
-                    self.on_transaction(from, message, cx);
+                    self.on_envelope(from, message.into(), cx);
                 }
             }
             ControlMessage::Repair(message) => cx.multi.receive_repair(cx.now, from, message),

@@ -5,15 +5,14 @@
 //! others.
 
 use super::connections::Connections;
+use crate::op::{Envelope, OpClass, Reply};
 use crate::protocol::codec;
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
-use crate::protocol::ops::Message;
-use crate::protocol::transaction::{Failure, TransactionMessage};
 use floe_os::throttled;
 use floe_raft::{Ack, LentAppend};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{Answer, CoreAddr, Epoch, ShardId};
+use floe_shard::{CoreAddr, Epoch, ShardId};
 
 /// The number of empty queues that are kept in order to reuse their buffers.
 const SPARE_MAX: usize = 8;
@@ -37,7 +36,8 @@ struct PeerQueue {
     encoder: Encoder,
     /// Whether a queued response says that a request was executed, or may have been.
     reports_outcome: bool,
-    transactions: Vec<TransactionMessage>,
+    /// The envelopes that travel in control frames.
+    envelopes: Vec<Envelope>,
     controls: Vec<ControlMessage>,
 }
 
@@ -46,15 +46,13 @@ impl PeerQueue {
         if matches!(&message, PeerMessage::Raft { message, .. } if message.body.is_of_election()) {
             return self.unencoded.messages.push(message);
         }
-        self.reports_outcome |=
-            matches!(&message, PeerMessage::Answer { answer, .. } if !matches!(answer, Answer::Refused(_)));
         self.encoder.push(&message);
     }
 
     fn is_empty(&self) -> bool {
         self.unencoded.is_empty()
             && self.encoder.is_empty()
-            && self.transactions.is_empty()
+            && self.envelopes.is_empty()
             && self.controls.is_empty()
     }
 
@@ -62,21 +60,16 @@ impl PeerQueue {
     fn flush(&mut self, is_keepalive: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
         self.reports_outcome = false;
         if is_keepalive || !self.unencoded.is_empty() {
-            let mut unencoded = std::mem::take(&mut self.unencoded);
-            let urgent = unencoded.take_urgent();
-            if !urgent.is_empty() || is_keepalive {
-                send(peer, codec::encode(&urgent), true);
-            }
-            self.encoder.push_batch(&unencoded);
+            send(peer, codec::encode(&std::mem::take(&mut self.unencoded)), true);
         }
         if !self.encoder.is_empty() {
             send(peer, self.encoder.finish(), false);
         }
-        if self.transactions.is_empty() && self.controls.is_empty() {
+        if self.envelopes.is_empty() && self.controls.is_empty() {
             return;
         }
-        let transactions = TransactionMessage::group(std::mem::take(&mut self.transactions));
-        for message in transactions.chain(self.controls.drain(..)) {
+        let envelopes = Envelope::into_control_messages(std::mem::take(&mut self.envelopes));
+        for message in envelopes.into_iter().chain(self.controls.drain(..)) {
             match message.encode() {
                 Some(frame) => send(peer, OutFrame { parts: vec![frame.into()] }, false),
                 None => throttled!(
@@ -150,17 +143,14 @@ impl PeerOutbox {
     }
 
     /// Sends an op or a reply.
-    pub(crate) fn send_any(&mut self, peer: CoreAddr, message: Message) {
-        match message {
-            Message::Batch(message) => self.send(peer, message),
-            Message::Transaction(message) => {
-                let queue = self.queue_for(peer);
-                // This may be the reply to a command with a ticket, so it can report an outcome too.
-                queue.reports_outcome |=
-                    matches!(message, TransactionMessage::Reply(_, Ok(_) | Err(Failure::Unknown(_))));
-                queue.transactions.push(message);
-            }
-            Message::Control(message) => self.send_control(peer, message),
+    pub(crate) fn send_envelope(&mut self, peer: CoreAddr, envelope: Envelope) {
+        let queue = self.queue_for(peer);
+        queue.reports_outcome |=
+            matches!(&envelope, Envelope::Response { reply, .. } if !matches!(reply, Reply::Refused(_)));
+        if envelope.class() == OpClass::Shard {
+            queue.encoder.push_envelope(&envelope);
+        } else {
+            queue.envelopes.push(envelope);
         }
     }
 

@@ -1,9 +1,8 @@
 //! Connects the output of the replicas to the WAL and the outbox.
 
 use crate::worker::peers::outbox::PeerOutbox;
-use bytes::Bytes;
 use floe_raft::{Ack, Entries, LentAppend, ReplicaId};
-use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, ShardState, Sink};
+use floe_shard::{CoreAddr, Epoch, PeerMessage, ShardId, Sink};
 use floe_wal::{Record, Wal};
 
 /// Encodes a turn's records and messages as the replicas produce them, so that log entries need not be cloned.
@@ -13,12 +12,8 @@ pub(crate) struct EncodingSink<'a> {
 }
 
 impl Sink for EncodingSink<'_> {
-    fn write(&mut self, write: LogWrite) {
-        self.wal.append(Record::from(write));
-    }
-
-    fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes) {
-        self.wal.append(Record::SnapshotReset(state, snapshot));
+    fn write(&mut self, record: Record) {
+        self.wal.append(record);
     }
 
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {

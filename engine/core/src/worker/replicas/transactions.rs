@@ -4,7 +4,7 @@
 
 use crate::metrics::set;
 use crate::op::{HeldView, Outcome, Reply};
-use crate::protocol::transaction::{ContendedKey, LockedKey};
+use crate::protocol::control::{ContendedKey, LockedKey};
 use crate::seam::BackgroundTask;
 use crate::worker::context::Context;
 use crate::worker::core::MS;

@@ -62,7 +62,7 @@ pub(super) fn prepare_local_response(pending: &Pending, mut answer: Reply, cx: &
         return answer;
     }
     if let Origin::Peer(peer, _) = pending.origin {
-        if let Op::Read { is_keys_only: true, .. } = op {
+        if op.is_keys_only() {
             answer.drop_values();
         }
         if let Err(refusal) =

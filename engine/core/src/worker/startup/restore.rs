@@ -16,7 +16,7 @@ use crate::worker::replicas::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::replicas::snapshots::snapshot_path;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, if_planted};
-use floe_shard::output::ShardState;
+use floe_shard::ShardState;
 use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
 use floe_wal::{Record, Wal, WalConfig, WalSettings};
 use std::sync::Arc;

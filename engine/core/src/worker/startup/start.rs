@@ -21,7 +21,7 @@ use bytes::Bytes;
 use floe_os::throttled;
 use floe_raft::if_planted;
 use floe_shard::ShardId;
-use floe_shard::output::ShardState;
+use floe_shard::ShardState;
 use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
 use floe_wal::{Recovered, Recovery, RecoveryError};
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@ use crate::client::remote::call::PlainCall;
 use crate::mailbox::Rerouter;
 use crate::transport::{DialError, RefusalCode};
 use floe_core::op::Op;
+use floe_core::op::Reply;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::slot::Slot;
 use floe_shard::request::Consistency;
@@ -143,11 +144,8 @@ fn plain_request_does_not_overtake_earlier_requests() {
     let outgoing = table.take_requests(0, 0);
     assert_eq!(outgoing.plain.len(), 1);
     assert_matches!(
-        &outgoing.messages[..],
-        [
-            PeerMessage::Request { request: floe_shard::Request::Write { .. }, .. },
-            PeerMessage::Request { request: floe_shard::Request::Read { .. }, .. }
-        ]
+        &outgoing.envelopes[..],
+        [Envelope::Request { op: Op::Write { .. }, .. }, Envelope::Request { op: Op::Read { .. }, .. }]
     );
 }
 
@@ -195,7 +193,7 @@ fn transaction_get_is_a_short_row() {
     table.up(0, NodeId(1));
     table.start(transaction_get(), SEC);
     let out = table.take_requests(0, 0);
-    assert_eq!((out.plain.len(), out.transactions.len()), (1, 0));
+    assert_eq!((out.plain.len(), out.envelopes.len()), (1, 0));
 }
 
 #[test]

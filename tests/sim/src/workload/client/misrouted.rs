@@ -29,7 +29,7 @@ impl Clients {
         if self.random.percent(50) {
             let query = Query::Get { key: self.keys.name(key) };
             let consistency = Consistency::Linearizable;
-            let request = Op::Read { shard, range_epoch, query, consistency, is_keys_only: false };
+            let request = Op::Read { shard, range_epoch, query, consistency };
             return self.call(now, client, shard, OperationKind::Misrouted { command: None }, request);
         }
         let effects = match self.random.below(4) {

@@ -85,13 +85,7 @@ impl Clients {
         let KeyRange { start, end } = page.range.clone();
         let view = earlier.map(|view| view.id);
         let query = Query::Scan { start, end, limit, bytes_max, reverse, view };
-        let request = Op::Read {
-            shard: shard.shard,
-            range_epoch: shard.epoch.range,
-            query,
-            consistency,
-            is_keys_only: false,
-        };
+        let request = Op::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
         self.call(now, client, self.keys.initial_shard_of(shard), OperationKind::Scan(page), request)
     }
 

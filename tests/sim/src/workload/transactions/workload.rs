@@ -433,7 +433,6 @@ impl dyn ClientPort {
                 range_epoch: 1,
                 query,
                 consistency: Consistency::Linearizable,
-                is_keys_only: false,
             };
             match self.send(request, self.now() + 100 * MS).await {
                 Reply::Rows { rows, .. } => reads.push((range, own_rows(rows))),
@@ -457,13 +456,7 @@ impl dyn ClientPort {
             Query::Get { key: key.to_bytes() }
         };
         let since = if consistency == stale { 0 } else { self.moment() };
-        let request = Op::Read {
-            shard: shard.shard,
-            range_epoch: shard.epoch.range,
-            query,
-            consistency,
-            is_keys_only: false,
-        };
+        let request = Op::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
         let read = match self.send(request, self.now() + 300 * MS).await {
             Reply::Rows { rows, .. } => (shard.range, own_rows(rows)),
             Reply::Value(value) => point_read(key, value.map(|row| row.value)),

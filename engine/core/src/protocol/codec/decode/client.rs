@@ -2,12 +2,12 @@
 //! responses are decoded into their compact form (`codec/plain.rs`).
 
 use super::{Columns, Result, consistency_of, take};
+use crate::op::{Envelope, OpClass};
 use crate::protocol::codec::CodecError;
 use crate::protocol::codec::plain::{PlainAnswer, PlainRequest, UnlockedGet};
 use crate::protocol::codec::wire::*;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Consistency, Versioned};
 use floe_shard::{Route, ShardId};
 use std::ops::Range;
@@ -17,8 +17,6 @@ pub struct ClientBatch {
     /// The frame's body.
     pub body: Bytes,
     pub messages: Vec<ClientMessage>,
-    /// Whether it contains Raft heartbeats or responses to them, which only cores may send.
-    pub has_heartbeat: bool,
 }
 
 /// A message of a [`ClientBatch`].
@@ -48,16 +46,18 @@ pub enum ClientMessage {
         row: Option<Versioned>,
         age_ns: Nanos,
     },
-    Other(Box<PeerMessage>),
+    Other(Box<Envelope>),
 }
 
 impl ClientMessage {
-    /// Converts to a full message. Returns `None` for a plain request, whose payload is still in the body, and for
+    /// Converts to an envelope. Returns `None` for a plain request, whose payload is still in the body, and for
     /// the messages of transactions.
-    pub fn into_message(self) -> Option<PeerMessage> {
+    pub fn into_envelope(self) -> Option<Envelope> {
         match self {
             Self::Request { .. } | Self::UnlockedGet { .. } | Self::UnlockedAnswer { .. } => None,
-            Self::Answer { id, answer } => Some(PeerMessage::Answer { id, answer: answer.into() }),
+            Self::Answer { id, answer } => {
+                Some(Envelope::Response { id, class: OpClass::Shard, reply: answer.into() })
+            }
             Self::Other(message) => Some(*message),
         }
     }
@@ -89,8 +89,10 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
         }
     }
     columns.check_fully_consumed()?;
-    let has_heartbeat = meta.beat.is_some() || meta.beat_reply.is_some();
-    Ok(ClientBatch { body, messages, has_heartbeat })
+    if meta.beat.is_some() || meta.beat_reply.is_some() {
+        return Err(CodecError::Inconsistent("only cores exchange heartbeats"));
+    }
+    Ok(ClientBatch { body, messages })
 }
 
 impl Columns<'_> {
@@ -170,7 +172,10 @@ impl Columns<'_> {
             }
             _ => {}
         }
-        Ok(ClientMessage::Other(Box::new(self.message(row)?)))
+        let envelope = self
+            .envelope(row)?
+            .ok_or(CodecError::Inconsistent("only cores exchange the messages of replicas"))?;
+        Ok(ClientMessage::Other(Box::new(envelope)))
     }
 
     #[inline]
@@ -186,8 +191,8 @@ impl Columns<'_> {
     }
 }
 
-/// Returns the plain form of a request, if it has one. Requests to the meta shard never do, because up to protocol
-/// 5 they encode control requests.
+/// Returns the plain form of a request, if it has one. Requests to the meta shard never do, because only
+/// the general path rejects them.
 fn plain_request(request: &ArchivedWireRequest) -> Option<PlainRequest> {
     let request = match request {
         ArchivedWireRequest::Write { shard } => PlainRequest::Write { shard: ShardId(shard.to_native()) },

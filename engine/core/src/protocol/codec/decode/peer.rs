@@ -1,27 +1,30 @@
 //! Decodes a batch between cores, including the parts that only cores send: short rows and Raft heartbeats.
 
 use super::{Columns, Result, replica, take, unknown};
-use crate::protocol::codec::CodecError;
 use crate::protocol::codec::wire::*;
+use crate::protocol::codec::{Batch, CodecError};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Message};
-use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 use floe_shard::{Epoch, RaftMessages, ShardId};
 
 /// Decodes a body whose checksum has been verified. Payloads are 8-byte-aligned slices of `body`.
 ///
 /// # Errors
 /// The body is invalid, and its connection should be closed.
-pub fn decode(body: Bytes) -> Result<PeerBatch> {
-    let mut all = PeerBatch::default();
+pub fn decode(body: Bytes) -> Result<Batch> {
+    let mut all = Batch::default();
     read_parts(&body, |part| match part {
         BatchPart::Messages(batch) if all.is_empty() => all = batch,
-        BatchPart::Messages(mut batch) => all.messages.append(&mut batch.messages),
+        BatchPart::Messages(mut batch) => {
+            all.replicas.messages.append(&mut batch.replicas.messages);
+            all.envelopes.append(&mut batch.envelopes);
+        }
         BatchPart::ShortRows(rows) => {
             while let Some(epoch) = rows.next_epoch()
                 && let Some((shard, message)) = rows.next(&mut Vec::new())
             {
-                all.messages.push(PeerMessage::Raft { shard, epoch, message });
+                all.replicas.messages.push(PeerMessage::Raft { shard, epoch, message });
             }
         }
     })?;
@@ -31,7 +34,7 @@ pub fn decode(body: Bytes) -> Result<PeerBatch> {
 /// A part of a batch frame.
 pub(crate) enum BatchPart<'r, 'a> {
     /// The full-size rows between two runs of short ones. The first part also has the frame's heartbeats.
-    Messages(PeerBatch),
+    Messages(Batch),
     /// A run of short rows, all of which must be read.
     ShortRows(&'r mut ShortRows<'a>),
 }
@@ -44,20 +47,24 @@ pub(crate) enum BatchPart<'r, 'a> {
 pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(BatchPart<'_, '_>)) -> Result<()> {
     let mut rows = ShortRows { columns: Columns::of(body)?, run: &[], error: None };
     let meta = rows.columns.meta;
-    let mut batch = PeerBatch {
+    let replicas = PeerBatch {
         beat: meta.beat.as_ref().map(beat).transpose()?,
         beat_reply: meta.beat_reply.as_ref().map(beat_reply).transpose()?,
         messages: Vec::new(),
     };
+    let mut batch = Batch { replicas, envelopes: Vec::new() };
 
     for (position, row) in meta.messages.iter().enumerate() {
         let ArchivedWireMessage::ShortRows(run) = row else {
-            if batch.messages.is_empty() {
+            // Room for all rows up to the next short ones is reserved at once.
+            let run_len = || {
                 let rest = meta.messages[position..].iter();
-                let count = rest.take_while(|row| !matches!(row, ArchivedWireMessage::ShortRows(_))).count();
-                batch.messages.reserve_exact(count);
+                rest.take_while(|row| !matches!(row, ArchivedWireMessage::ShortRows(_))).count()
+            };
+            match rows.columns.envelope(row)? {
+                Some(envelope) => push_reserving(&mut batch.envelopes, envelope, run_len),
+                None => push_reserving(&mut batch.replicas.messages, rows.columns.message(row)?, run_len),
             }
-            batch.messages.push(rows.columns.message(row)?);
             continue;
         };
         if !batch.is_empty() {
@@ -75,6 +82,13 @@ pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(BatchPart<'_, '
         take_part(BatchPart::Messages(batch));
     }
     Ok(())
+}
+
+fn push_reserving<T>(items: &mut Vec<T>, item: T, expected_len: impl FnOnce() -> usize) {
+    if items.is_empty() {
+        items.reserve_exact(expected_len());
+    }
+    items.push(item);
 }
 
 /// The unread rows of a run. They end early at an invalid one.
@@ -193,25 +207,7 @@ fn beat(wire: &ArchivedWireBeat) -> Result<Beat> {
             },
         });
     }
-    Ok(Beat { boot_epoch: wire.boot_epoch.to_native(), groups, quiet: quiet(&wire.quiet)? })
-}
-
-fn quiet(wire: &ArchivedWireQuiet) -> Result<Vec<GroupQuiet>> {
-    let rows = wire.shards.len();
-    let columns = [&wire.from, &wire.to, &wire.terms, &wire.last_terms, &wire.last_indices];
-    if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of quiescent groups differ in length"));
-    }
-    let row = |at: usize| {
-        Ok(GroupQuiet {
-            shard: ShardId(wire.shards[at].to_native()),
-            from: replica(wire.from[at])?,
-            to: replica(wire.to[at])?,
-            term: wire.terms[at].to_native(),
-            last: Mark::new(wire.last_terms[at].to_native(), wire.last_indices[at].to_native()),
-        })
-    };
-    (0..rows).map(row).collect()
+    Ok(Beat { boot_epoch: wire.boot_epoch.to_native(), groups })
 }
 
 fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {

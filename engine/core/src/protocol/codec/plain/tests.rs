@@ -1,14 +1,14 @@
 //! Tests that the fast path for plain messages is compatible with the general codec.
 
 use super::*;
-use crate::protocol::codec::{ClientMessage, decode_client_batch, encode, parse_client_header};
-use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{NodeId, Refusal};
+use crate::op::{Envelope, OpClass};
+use crate::protocol::codec::{ClientMessage, decode_client_batch, parse_client_header};
+use floe_shard::Refusal;
 use rkyv::util::AlignedVec;
 use std::time::Duration;
 
-/// Appends a plain message that is derived from `id`, and returns the equivalent `PeerMessage`.
-fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
+/// Appends a plain message that is derived from `id`, and returns the equivalent `Envelope`.
+fn add(frames: &mut PlainFrames, id: u64) -> Envelope {
     let shard = ShardId(id + 1);
     let payload = Bytes::from(vec![id as u8; id as usize % 300]);
     let stale = Consistency::Stale { max: Duration::from_nanos(id) };
@@ -20,20 +20,24 @@ fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
         1 => PlainRequest::Write { shard },
         2 => {
             frames.written(id, 3 * id);
-            return PeerMessage::Answer { id, answer: Answer::Written { version: 3 * id } };
+            return Envelope::Response {
+                id,
+                class: OpClass::Shard,
+                reply: Reply::Written { version: 3 * id },
+            };
         }
         kind => {
             let found = (kind == 3).then_some(Versioned { version: 4 * id, value: payload });
             frames.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
-            return PeerMessage::Answer { id, answer: Answer::Value(found) };
+            return Envelope::Response { id, class: OpClass::Shard, reply: Reply::Value(found) };
         }
     };
     frames.request(id, 5_000 * id, request, &payload);
-    PeerMessage::Request { id, origin: NodeId(0), remaining_ns: 5_000 * id, request: request.with(payload) }
+    Envelope::Request { id, remaining_ns: 5_000 * id, op: request.with(payload) }
 }
 
 /// Decodes a stream of frames. Returns each frame's messages, and the total number that were decoded as plain ones.
-fn decoded(mut bytes: &[u8]) -> (Vec<Vec<PeerMessage>>, usize) {
+fn decoded(mut bytes: &[u8]) -> (Vec<Vec<Envelope>>, usize) {
     let mut frames = Vec::new();
     let mut plain = 0;
     while let Some((header, rest)) = bytes.split_first_chunk() {
@@ -47,17 +51,17 @@ fn decoded(mut bytes: &[u8]) -> (Vec<Vec<PeerMessage>>, usize) {
         let general = |message| match message {
             ClientMessage::Request { id, remaining_ns, request, payload } => {
                 let request = request.with(batch.body.slice(payload));
-                PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request }
+                Envelope::Request { id, remaining_ns, op: request }
             }
-            other => other.into_message().unwrap(),
+            other => other.into_envelope().unwrap(),
         };
         frames.push(batch.messages.into_iter().map(general).collect());
     }
     (frames, plain)
 }
 
-fn encoded(messages: &[PeerMessage]) -> Vec<u8> {
-    encode(&PeerBatch { messages: messages.to_vec(), ..PeerBatch::default() }).parts.concat()
+fn encoded(messages: &[Envelope]) -> Vec<u8> {
+    Envelope::encode(messages.to_vec()).concat()
 }
 
 #[test]
@@ -150,10 +154,10 @@ fn short_request_for_the_meta_shard_is_neither_sent_nor_accepted() {
 #[test]
 fn general_messages_round_trip_between_plain_ones() {
     let mut messages = Vec::from_iter((0..20).map(|id| add(&mut PlainFrames::default(), id)));
-    let refused = Answer::Refused(Refusal::Unavailable { reason: "why".into() });
-    messages.insert(3, PeerMessage::Answer { id: 30, answer: refused });
+    let refused = Reply::Refused(Refusal::Unavailable { reason: "why".into() });
+    messages.insert(3, Envelope::Response { id: 30, class: OpClass::Shard, reply: refused });
     let get = PlainRequest::Get { shard: ShardId::META, range_epoch: 1, consistency: Consistency::ANY_AGE };
     let request = get.with("control".into());
-    messages.insert(9, PeerMessage::Request { id: 31, origin: NodeId(0), remaining_ns: 1, request });
+    messages.insert(9, Envelope::Request { id: 31, remaining_ns: 1, op: request });
     assert_eq!(decoded(&encoded(&messages)), (vec![messages], 20));
 }

@@ -1,6 +1,6 @@
-//! Quiesced groups send no messages, and still notice when they need a new leader.
+//! Idle groups send no messages, and still notice when they need a new leader.
 
-use std::assert_matches;
+use floe_shard::testing::Request;
 
 use crate::cluster::{Cluster, MS};
 use crate::{S1, one_shard, others};
@@ -9,16 +9,16 @@ use floe_shard::*;
 
 const ELECTION_TIMEOUT_MS: u64 = 300;
 
-/// Returns a cluster in which all replicas have quiesced.
-pub fn quiet_cluster(shards: u32) -> Cluster {
+/// Returns a cluster in which all replicas are idle.
+pub fn idle_cluster(shards: u32) -> Cluster {
     let mut cluster = Cluster::new(ShardConfig::default(), shards);
     let all = 3 * shards as usize;
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == all);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == all);
     cluster
 }
 
-fn quiet_replicas(cluster: &Cluster) -> usize {
-    cluster.nodes.iter().map(|node| node.multi.quiet_replicas()).sum()
+fn idle_replicas(cluster: &Cluster) -> usize {
+    cluster.nodes.iter().map(|node| node.multi.idle_replicas()).sum()
 }
 
 fn group_messages_sent(cluster: &Cluster) -> u64 {
@@ -34,24 +34,21 @@ fn term(cluster: &Cluster, node: usize, shard: ShardId) -> Term {
 }
 
 #[test]
-fn quiescent_groups_send_only_one_heartbeat_per_core_pair() {
-    let mut cluster = quiet_cluster(50);
+fn idle_groups_send_only_one_heartbeat_per_core_pair() {
+    let mut cluster = idle_cluster(50);
     let shards = shards(&cluster);
     let leaders: Vec<_> = shards.iter().map(|shard| cluster.leader_of(*shard).unwrap()).collect();
-    // Let the timers that were set before quiescence expire. Those of a new shard are long.
+    // Let the timers that were set earlier expire. Those of a new shard are long.
     cluster.run(5 * ELECTION_TIMEOUT_MS);
     let messages = group_messages_sent(&cluster);
     let heartbeats = cluster.nodes[0].heartbeats_sent;
     let turns = cluster.nodes[0].turns;
     cluster.run(3000);
-    assert_eq!(group_messages_sent(&cluster), messages, "quiescent groups sent messages");
+    assert_eq!(group_messages_sent(&cluster), messages, "idle groups sent messages");
     let sent = cluster.nodes[0].heartbeats_sent - heartbeats;
     assert!((198..=202).contains(&sent), "{sent} heartbeats to 2 peers in 100 intervals");
     let turns = cluster.nodes[0].turns - turns;
-    assert!(
-        turns <= 102,
-        "{turns} turns: a core of quiet groups wakes up to heartbeat, and for nothing else"
-    );
+    assert!(turns <= 102, "{turns} turns: a core of idle groups wakes up to heartbeat, and for nothing else");
     for (shard, leader) in shards.into_iter().zip(leaders) {
         assert_eq!(cluster.leader_of(shard), Some(leader));
         assert_eq!((0..3).map(|node| term(&cluster, node, shard)).collect::<Vec<_>>(), [1; 3]);
@@ -59,33 +56,9 @@ fn quiescent_groups_send_only_one_heartbeat_per_core_pair() {
 }
 
 #[test]
-fn write_or_linearizable_read_wakes_only_its_group() {
-    let mut cluster = quiet_cluster(12);
-    for shard in shards(&cluster).into_iter().take(3) {
-        let leader = cluster.leader_of(shard).unwrap();
-        let key = cluster.map.get(shard).unwrap().range.start.to_vec();
-        let key: &'static [u8] = Box::leak([&key[..], b"\0"].concat().into_boxed_slice());
-        let answer = cluster.put(leader, shard, key, b"1");
-        assert_matches!(answer, Answer::Written { .. });
-        assert_eq!(quiet_replicas(&cluster), 33);
-        cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
-        cluster.assert_equal_states(shard);
-        let started_at = cluster.now;
-        assert_matches!(cluster.get(leader, shard, key), Answer::Value(Some(_)));
-        assert!(cluster.now - started_at < 20 * MS, "woken within {} ns", cluster.now - started_at);
-        assert_eq!(quiet_replicas(&cluster), 33, "a linearizable read should wake its group");
-        let stale = crate::cluster::get(shard, key, Consistency::ANY_AGE);
-        cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
-        assert_matches!(cluster.request(leader, stale), Answer::Value(Some(_)));
-        cluster.run(5);
-        assert_eq!(quiet_replicas(&cluster), 36, "a stale read should wake no group");
-    }
-}
-
-#[test]
-fn quiescent_groups_of_dead_node_elect_within_three_timeouts_without_burst() {
+fn idle_groups_of_dead_node_elect_within_three_timeouts_without_burst() {
     const SHARDS: u32 = 300;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let shards = shards(&cluster);
     let orphans: Vec<_> =
         shards.iter().copied().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
@@ -112,7 +85,7 @@ fn quiescent_groups_of_dead_node_elect_within_three_timeouts_without_burst() {
 fn elections_that_are_due_at_once_are_spread_over_turns() {
     const SHARDS: u32 = 1_800;
     const TURN_MS: u64 = 30;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let shards = shards(&cluster);
     let orphans: Vec<_> = shards.into_iter().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
     cluster.isolated.insert(0);
@@ -135,14 +108,13 @@ fn elections_that_are_due_at_once_are_spread_over_turns() {
     assert_eq!(led, SHARDS as usize / 3, "groups with a new leader");
 }
 
-/// A node stalls for slightly longer than quiesced followers wait for a heartbeat. They all wake in the same turn, some
-/// with an election timer that has already expired. When the node resumes, its leaders also wake their groups. No turn
-/// may exceed the limit on campaigns, and groups that are led by other nodes must not hold elections.
+/// A node stalls for slightly longer than its peers support it, so all its followers lose their support at once.
+/// No turn may exceed the limit on campaigns, and groups that are led by other nodes must not hold elections.
 #[test]
-fn groups_woken_by_stall_quiesce_again_within_three_election_timeouts() {
+fn groups_of_a_stalled_node_are_idle_again_within_three_election_timeouts() {
     const SHARDS: u32 = 3_000;
     const STALL_MS: u64 = 170;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
     let campaigns =
         |cluster: &Cluster| cluster.nodes.iter().map(|node| node.multi.stats().campaigns).sum::<u64>();
@@ -156,7 +128,7 @@ fn groups_woken_by_stall_quiesce_again_within_three_election_timeouts() {
     let mut last = campaigns(&cluster);
     for _ in 0..STALL_MS + 3 * ELECTION_TIMEOUT_MS {
         cluster.turn();
-        woken = woken.max(3 * SHARDS as usize - quiet_replicas(&cluster));
+        woken = woken.max(3 * SHARDS as usize - idle_replicas(&cluster));
         most = most.max(campaigns(&cluster) - last);
         last = campaigns(&cluster);
     }
@@ -166,7 +138,7 @@ fn groups_woken_by_stall_quiesce_again_within_three_election_timeouts() {
     assert!(woken >= SHARDS as usize, "the stall woke only {woken} replicas");
     assert!(most <= 2 * max as u64 && burst <= 4 * max, "{most} begun in one turn, {burst} messages");
     assert!(elections <= u64::from(SHARDS) / 3, "{elections} elections, more than the stalled node's shards");
-    assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize, "all are quiet again");
+    assert_eq!(idle_replicas(&cluster), 3 * SHARDS as usize, "all are idle again");
 }
 
 /// Three cores start with a thousand shards each. They are so slow that stepping every replica once takes longer than
@@ -186,7 +158,7 @@ fn shards_starting_together_on_slow_cores_elect_once_each() {
         before = now;
         cluster.nodes.iter().map(|node| node.multi.leaders()).sum::<usize>() == SHARDS as usize
     });
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     let elections: u64 = cluster.nodes.iter().map(|node| node.multi.stats().elections).sum();
     assert!(elections <= u64::from(SHARDS) + 5, "{elections} elections for {SHARDS} shards");
 }
@@ -200,7 +172,7 @@ fn head_start_does_not_depose_earlier_candidate() {
     cluster.isolated.extend([0, 1, 2]);
     cluster.run(400);
     cluster.isolated.clear();
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     assert_eq!(elections(&cluster), u64::from(SHARDS), "one election per shard");
 }
 
@@ -212,7 +184,7 @@ fn elections(cluster: &Cluster) -> u64 {
 #[test]
 fn long_turn_does_not_make_core_suspect_its_peers() {
     const SHARDS: u32 = 300;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
     let heartbeats = cluster.nodes[0].heartbeats_sent;
     cluster.run_until("a heartbeat", |cluster| cluster.nodes[0].heartbeats_sent > heartbeats);
@@ -222,16 +194,16 @@ fn long_turn_does_not_make_core_suspect_its_peers() {
     cluster.nodes[0].busy_until = before + 125 * MS;
     cluster.run(126);
     cluster.cut.clear();
-    assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize, "no peer should count as silent");
+    assert_eq!(idle_replicas(&cluster), 3 * SHARDS as usize, "no peer should count as silent");
     cluster.run(ELECTION_TIMEOUT_MS);
-    assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize);
+    assert_eq!(idle_replicas(&cluster), 3 * SHARDS as usize);
 }
 
 /// A client reads all 6,000 shards in sequence, on cores that are too slow to send heartbeats for all of them at once.
 #[test]
 fn reading_every_shard_causes_no_election() {
     const SHARDS: u32 = 6_000;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let leaders: Vec<_> =
         shards(&cluster).into_iter().map(|shard| (shard, cluster.leader_of(shard).unwrap())).collect();
     let before = elections(&cluster);
@@ -255,7 +227,7 @@ fn reading_every_shard_causes_no_election() {
 #[test]
 fn writing_every_shard_at_once_causes_no_election() {
     const SHARDS: u32 = 6_000;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let before = elections(&cluster);
     cluster.replica_turn = 30_000;
     for shard in shards(&cluster) {
@@ -267,7 +239,7 @@ fn writing_every_shard_at_once_causes_no_election() {
         let answers = cluster.nodes.iter().flat_map(|node| node.answers.values());
         answers.filter(|answer| matches!(answer, Answer::Written { .. })).count() == SHARDS as usize
     });
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     assert_eq!(elections(&cluster), before, "no leader should have been replaced");
 }
 
@@ -276,7 +248,7 @@ fn writing_every_shard_at_once_causes_no_election() {
 #[test]
 fn restart_causes_elections_only_in_shards_that_the_node_led() {
     const SHARDS: u32 = 6_000;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let others: Vec<_> =
         shards(&cluster).into_iter().filter(|shard| cluster.leader_of(*shard) != Some(0)).collect();
     let terms = |cluster: &Cluster| others.iter().map(|shard| term(cluster, 1, *shard)).collect::<Vec<_>>();
@@ -284,7 +256,7 @@ fn restart_causes_elections_only_in_shards_that_the_node_led() {
     // A core that stepped all its replicas in one turn would be silent for 300 ms.
     cluster.replica_turn = 50_000;
     cluster.restart(0, false);
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     let elected = terms(&cluster).into_iter().zip(before).filter(|(now, before)| now != before).count();
     assert_eq!(elected, 0, "of {} shards that the others lead", others.len());
     assert!(shards(&cluster).into_iter().all(|shard| cluster.leader_of(shard).is_some()));
@@ -296,10 +268,10 @@ fn restart_causes_elections_only_in_shards_that_the_node_led() {
 #[test]
 fn restart_after_transferring_leaderships_causes_no_election() {
     const SHARDS: u32 = 6_000;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     cluster.nodes[0].multi.retire(cluster.now);
     cluster.run_until("retired", |cluster| cluster.nodes[0].multi.has_retired());
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     let before = elections(&cluster) - cluster.nodes[0].multi.stats().elections;
     cluster.replica_turn = 40_000;
     cluster.isolated.insert(0);
@@ -309,14 +281,14 @@ fn restart_after_transferring_leaderships_causes_no_election() {
     cluster.cut_both_ways(0, 2);
     cluster.run(200);
     cluster.cut.clear();
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     assert_eq!(elections(&cluster), before, "the restart caused an election");
 }
 
 #[test]
 fn follower_reads_do_not_delay_election_after_leader_dies() {
     const SHARDS: u32 = 60;
-    let mut cluster = quiet_cluster(SHARDS);
+    let mut cluster = idle_cluster(SHARDS);
     let orphans = shards(&cluster);
     let orphans: Vec<_> = orphans.into_iter().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
     cluster.run(30);
@@ -336,8 +308,8 @@ fn follower_reads_do_not_delay_election_after_leader_dies() {
 }
 
 #[test]
-fn quiescent_followers_elect_after_leaders_node_restarts_without_its_replica() {
-    let mut cluster = quiet_cluster(3);
+fn idle_followers_elect_after_leaders_node_restarts_without_its_replica() {
+    let mut cluster = idle_cluster(3);
     let shard = shards(&cluster).into_iter().find(|shard| cluster.leader_of(*shard) == Some(1)).unwrap();
     // The node returns immediately and continues to send heartbeats, but has lost this replica. Only the followers can
     // elect a new leader.
@@ -349,15 +321,15 @@ fn quiescent_followers_elect_after_leaders_node_restarts_without_its_replica() {
 }
 
 #[test]
-fn group_quiesces_despite_dead_follower_which_catches_up_on_return() {
+fn group_becomes_idle_despite_dead_follower_which_catches_up_on_return() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     let away = others(leader)[0];
     cluster.isolated.insert(away);
     cluster.put(leader, S1, b"a", b"2");
-    cluster.run_until("the connected replicas quiesce", |cluster| {
-        (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.quiet_replicas() == 1))
+    cluster.run_until("the connected replicas are idle", |cluster| {
+        (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.idle_replicas() == 1))
     });
     cluster.run(2000);
     let before = term(&cluster, leader, S1);
@@ -367,7 +339,7 @@ fn group_quiesces_despite_dead_follower_which_catches_up_on_return() {
         cluster.nodes[away].multi.status(S1).unwrap().leader_node,
         Some(cluster.nodes[leader].addr.node)
     );
-    cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3);
+    cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3);
     cluster.assert_equal_states(S1);
     let terms = [0, 1, 2].map(|node| term(&cluster, node, S1));
     assert_eq!(
@@ -378,8 +350,8 @@ fn group_quiesces_despite_dead_follower_which_catches_up_on_return() {
 }
 
 #[test]
-fn restarted_follower_of_quiescent_group_finds_leader() {
-    let mut cluster = quiet_cluster(1);
+fn restarted_follower_of_idle_group_finds_leader() {
+    let mut cluster = idle_cluster(1);
     let leader = cluster.leader_of(S1).unwrap();
     let follower = others(leader)[0];
     // The boot epoch can also decrease, because a node that has lost its data directory starts counting again.
@@ -392,17 +364,17 @@ fn restarted_follower_of_quiescent_group_finds_leader() {
             Some(cluster.nodes[leader].addr.node),
             "leader unknown in boot epoch {boot_epoch}"
         );
-        cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3);
+        cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3);
         cluster.run(ELECTION_TIMEOUT_MS);
-        assert_eq!(quiet_replicas(&cluster), 3, "woken again in boot epoch {boot_epoch}");
+        assert_eq!(idle_replicas(&cluster), 3, "woken again in boot epoch {boot_epoch}");
     }
     assert_eq!(cluster.leader_of(S1), Some(leader));
     assert_eq!(term(&cluster, leader, S1), 1, "the restarts caused an election");
 }
 
 #[test]
-fn deposed_quiescent_leader_serves_no_read() {
-    let mut cluster = quiet_cluster(1);
+fn deposed_idle_leader_serves_no_read() {
+    let mut cluster = idle_cluster(1);
     let old = cluster.leader_of(S1).unwrap();
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
@@ -415,85 +387,4 @@ fn deposed_quiescent_leader_serves_no_read() {
     cluster.run(2 * ELECTION_TIMEOUT_MS);
     let answer = cluster.nodes[old].answers.remove(&id);
     assert_eq!(answer, Some(Answer::Refused(Refusal::NotLeader { leader: None })));
-}
-
-#[test]
-fn groups_never_quiesce_if_quiescence_is_disabled() {
-    let config = ShardConfig { quiet_after_ns: floe_raft::Nanos::MAX, ..ShardConfig::default() };
-    let mut cluster = Cluster::new(config, 3);
-    cluster.run(5000);
-    assert_eq!(quiet_replicas(&cluster), 0);
-}
-
-/// A quiesced group sends no messages, so the leader learns that a peer has returned only from that core's heartbeat.
-#[test]
-fn heartbeat_of_returning_peer_wakes_quiescent_leader() {
-    let mut cluster = one_shard();
-    let leader = cluster.await_leader(S1);
-    cluster.put(leader, S1, b"a", b"1");
-    let away = others(leader)[0];
-    cluster.isolated.insert(away);
-    cluster.put(leader, S1, b"a", b"2");
-    cluster.run_until("the connected replicas quiesce", |cluster| {
-        (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.quiet_replicas() == 1))
-    });
-    cluster.run(1000);
-    // The returning node receives everything, but only its heartbeats get through, so it cannot request anything
-    // itself.
-    cluster.isolated.clear();
-    cluster.heartbeats_only.insert(away);
-    cluster.run(100);
-    assert!(
-        !cluster.nodes[leader].multi.raft(S1).unwrap().is_quiet(),
-        "the returning follower should wake the leader"
-    );
-    let follows = cluster.nodes[away].multi.status(S1).unwrap().leader_node;
-    assert_eq!(follows, Some(cluster.nodes[leader].addr.node));
-}
-
-/// All followers of a dead node's leaders detect its failure at the same time. Each has its own randomized election
-/// timeout, counted from the last heartbeat, which spreads out their campaigns.
-#[test]
-fn campaigns_of_dead_nodes_followers_are_spread_over_time() {
-    const SHARDS: u32 = 300;
-    let mut cluster = quiet_cluster(SHARDS);
-    let orphans: Vec<_> =
-        shards(&cluster).into_iter().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
-    cluster.run(30);
-    cluster.isolated.insert(0);
-    let died_at = cluster.now;
-    let mut campaigns = std::collections::BTreeMap::<u64, usize>::new();
-    let mut waiting: std::collections::BTreeSet<_> = orphans.iter().copied().collect();
-    while !waiting.is_empty() && cluster.now < died_at + ELECTION_TIMEOUT_MS * MS {
-        cluster.turn();
-        let is_campaigning = |shard: &ShardId| {
-            [1, 2].iter().any(|&node| {
-                let raft = cluster.nodes[node].multi.raft(*shard).unwrap();
-                raft.leader().is_none() && !raft.is_quiet()
-            })
-        };
-        let campaigning: Vec<_> = waiting.iter().copied().filter(is_campaigning).collect();
-        for shard in &campaigning {
-            assert!(waiting.remove(shard));
-        }
-        *campaigns.entry((cluster.now - died_at) / (10 * MS)).or_default() += campaigning.len();
-    }
-    assert!(waiting.is_empty(), "{} groups didn't campaign within an election timeout", waiting.len());
-    let most = campaigns.values().max();
-    assert!(most <= Some(&35), "{campaigns:?}: campaigns of 100 groups per 10 ms");
-}
-
-/// The engine calls `note_read` for a shard that is read directly on its callers' threads.
-#[test]
-fn reads_that_bypass_the_core_keep_group_awake() {
-    let mut cluster = one_shard();
-    let leader = cluster.await_leader(S1);
-    cluster.put(leader, S1, b"a", b"1");
-    for _ in 0..30 {
-        cluster.run(100);
-        cluster.nodes[leader].multi.note_read(S1);
-        assert_eq!(quiet_replicas(&cluster), 0, "at {} ms", cluster.now / MS);
-    }
-    cluster.run(1200);
-    assert_eq!(quiet_replicas(&cluster), 3, "the group should quiesce once reads stop");
 }
