@@ -46,7 +46,7 @@ impl Raft {
     fn other_voters(&self) -> Vec<ReplicaId> {
         let is_other_voter = |id: &ReplicaId| *id != self.id && self.members.current.is_voter(*id);
         let mut voters: Vec<_> = self.members.current.members().into_iter().filter(is_other_voter).collect();
-        if_planted!(Planted::RemovedVoteCounted => voters.extend(wrong::removed_voters(self)));
+        if_planted!(Bug::RemovedVoteCounted => voters.extend(wrong::removed_voters(self)));
         voters
     }
 
@@ -119,7 +119,7 @@ impl Raft {
         let vote =
             |voter| if voter == self.id { own_is_durable.then_some(true) } else { votes.response_of(voter) };
         let mut result = quorum::vote_result_joint(&self.members.current, vote);
-        if_planted!(Planted::RemovedVoteCounted => wrong::count_all_votes(self, &votes.0, &mut result));
+        if_planted!(Bug::RemovedVoteCounted => wrong::count_all_votes(self, &votes.0, &mut result));
 
         match result {
             VoteResult::Won if own_is_durable => self.become_leader(),

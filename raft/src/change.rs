@@ -75,12 +75,12 @@ impl Raft {
         };
 
         let mut has_own_commit = self.commit >= leader.term_start();
-        if_planted!(Planted::ChangeBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if_planted!(Bug::ChangeBeforeOwnCommit if !has_own_commit => has_own_commit = true);
         if !has_own_commit {
             return Err(Refused::NothingCommittedYet);
         }
         let mut is_change_pending = self.members.since > self.commit;
-        if_planted!(Planted::SecondChangeUncommitted if is_change_pending => is_change_pending = false);
+        if_planted!(Bug::SecondChangeUncommitted if is_change_pending => is_change_pending = false);
         if is_change_pending {
             return Err(Refused::ChangePending { index: self.members.since });
         }

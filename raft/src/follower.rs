@@ -93,7 +93,6 @@ impl Raft {
 
     /// Whether a log that ends at `last` is at least as up to date as ours (paper §5.4.1).
     fn is_up_to_date(&self, last: Mark) -> bool {
-        if_planted!(Planted::VoteForStaleLog if last < self.log.last_mark() => return true);
         last >= self.log.last_mark()
     }
 
@@ -101,7 +100,7 @@ impl Raft {
     fn can_vote_for(&self, candidate: ReplicaId) -> bool {
         let is_free = self.vote.is_none() && self.leader().is_none();
         let may_vote = self.vote == Some(candidate) || is_free;
-        if_planted!(Planted::VoteGivenTwice if !may_vote => return true);
+        if_planted!(Bug::VoteGivenTwice if !may_vote => return true);
         may_vote
     }
 
@@ -222,7 +221,6 @@ impl Raft {
         self.append_new_entries(entries);
         self.record_match(matched);
 
-        if_planted!(Planted::CommitBeyondMatch => return self.commit_to(commit.min(self.log.last_index())));
         // Entries beyond this append may be left over from an older leader, so they must not be committed.
         self.commit_to(commit.min(matched));
     }
@@ -275,7 +273,6 @@ impl Raft {
         let Some(existing_term) = self.log.term_at(mark.index) else {
             return mark.index <= self.log.base().index;
         };
-        if_planted!(Planted::ConflictKept if existing_term != mark.term => return true);
         existing_term == mark.term
     }
 
@@ -346,7 +343,7 @@ impl Raft {
 
         // Durable entries beyond `known_match` may be from an older leader, and must not count toward a quorum.
         let mut matched = durable.min(follower.known_match.max(commit));
-        if_planted!(Planted::AckOfUnknown => matched = durable);
+        if_planted!(Bug::AckOfUnknown => matched = durable);
         follower.ack_owed = false;
         follower.acked = matched;
 

@@ -62,7 +62,7 @@ impl Freshness {
 
     /// Encodes `now` as a stamp for the wire.
     pub(crate) fn stamp(&self, now: Nanos) -> u64 {
-        if_planted!(Planted::StampOfFormerLife => return now);
+        if_planted!(Bug::StampOfFormerLife => return now);
         now.wrapping_add(self.stamp_offset)
     }
 
@@ -81,7 +81,7 @@ impl Freshness {
 
     fn fresh_at(&self, applied: Index) -> Nanos {
         let mut is_applied = self.pending.index <= applied;
-        if_planted!(Planted::FreshBeforeApplied if !is_applied => is_applied = true);
+        if_planted!(Bug::FreshBeforeApplied if !is_applied => is_applied = true);
         if is_applied { self.at.max(self.pending.at) } else { self.at }
     }
 }
@@ -134,7 +134,7 @@ impl Stamps {
 impl Leader {
     /// Returns the time on our clock until which no other replica can have led.
     fn sole_leader_until(&self, view: &RaftView<'_>) -> Nanos {
-        if_planted!(Planted::StampOfDeposedLeader => return view.now);
+        if_planted!(Bug::StampOfDeposedLeader => return view.now);
         self.quorum_of(view, view.now, |peer| peer.echoed_sent_at).min(view.now)
     }
 
@@ -143,7 +143,7 @@ impl Leader {
     #[inline]
     pub(crate) fn confirm_stamps(&mut self, view: &RaftView<'_>) -> Nanos {
         let mut has_own_commit = view.announceable_commit >= self.term_start;
-        if_planted!(Planted::StampBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if_planted!(Bug::StampBeforeOwnCommit if !has_own_commit => has_own_commit = true);
         if !has_own_commit {
             return 0;
         }

@@ -240,7 +240,7 @@ impl Leader {
     /// Starts one ReadIndex round for all queued reads, provided that an entry of this term is committed.
     fn maybe_begin_read_round(&mut self, view: &RaftView<'_>, outbox: &mut RaftOutbox) {
         let mut has_own_commit = view.commit >= self.term_start;
-        if_planted!(Planted::ReadBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if_planted!(Bug::ReadBeforeOwnCommit if !has_own_commit => has_own_commit = true);
         if !self.reads.is_waiting() || !has_own_commit {
             return;
         }
@@ -258,8 +258,7 @@ impl Leader {
     /// Answers the reads of all rounds that a quorum has confirmed.
     pub(crate) fn confirm_reads(&mut self, view: &RaftView<'_>, outbox: &mut RaftOutbox) {
         let newest = self.reads.newest_round();
-        let mut confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
-        if_planted!(Planted::ReadWithoutRound => confirmed = newest);
+        let confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
         while let Some(round) = self.reads.pop_confirmed(confirmed) {
             for request in round.requests {
                 self.respond_to_read(request, round.index, view, outbox);
@@ -323,7 +322,7 @@ impl Leader {
         let quorum_index = self.quorum_of(view, durable, |peer| peer.matched);
         // An entry of an older term can still be overwritten although a quorum has it (paper, Figure 8).
         let mut is_own_term = quorum_index >= self.term_start;
-        if_planted!(Planted::OldTermCommitCounted if !is_own_term => is_own_term = true);
+        if_planted!(Bug::OldTermCommitCounted if !is_own_term => is_own_term = true);
         if quorum_index <= view.commit || !is_own_term {
             return None;
         }

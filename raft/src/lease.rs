@@ -93,7 +93,7 @@ impl Raft {
     pub fn owe_promise(&mut self, now: Nanos, ns: Nanos) {
         self.advance_clock(now);
         if !self.is_only_voter() {
-            if_planted!(Planted::PromiseForgotten => return);
+            if_planted!(Bug::PromiseForgotten => return);
             self.promise.until = self.promise.until.max(self.now.saturating_add(ns));
         }
     }
@@ -123,14 +123,13 @@ impl Raft {
 
         // Rule 3: TimeoutNow was sent in this term.
         let mut has_given_up_lease = leader.has_sent_timeout_now;
-        if_planted!(Planted::LeaseOutlivesTransfer if has_given_up_lease => has_given_up_lease = false);
+        if_planted!(Bug::LeaseOutlivesTransfer if has_given_up_lease => has_given_up_lease = false);
 
         // Rule 7, and the rule for follower reads: the state must include the term's first entry, and everything
         // that followers were told is committed.
-        let mut must_have_applied = leader.term_start.max(leader.commit_announced);
-        if_planted!(Planted::CommitToldEarly => must_have_applied = leader.term_start);
+        let must_have_applied = leader.term_start.max(leader.commit_announced);
         let mut is_behind = self.applied < must_have_applied;
-        if_planted!(Planted::LeaseBeforeNoop if is_behind => is_behind = false);
+        if_planted!(Bug::LeaseBeforeNoop if is_behind => is_behind = false);
 
         (self.config.leases && !is_membership_changing && !has_given_up_lease && !is_behind).then_some(leader)
     }
@@ -142,7 +141,7 @@ impl Raft {
 
     /// Returns when the last promise ends, or `Nanos::MAX` while the replica is tied to a running support.
     pub(crate) fn bound_until(&self) -> Nanos {
-        if_planted!(Planted::PromiseBroken => return 0);
+        if_planted!(Bug::PromiseBroken => return 0);
         if self.is_supporting() { Nanos::MAX } else { self.promise.until }
     }
 
@@ -194,7 +193,7 @@ pub(crate) fn promised_until(sent_at: Nanos, promise_ns: Nanos, config: &Config)
 fn without_drift(ns: Nanos, drift_ppm: u32) -> Nanos {
     const MILLION: u64 = 1_000_000;
     let mut ppm = u64::from(drift_ppm);
-    if_planted!(Planted::LeaseWithoutDrift => ppm = 0);
+    if_planted!(Bug::LeaseWithoutDrift => ppm = 0);
     // This runs for every response. Splitting the product avoids both an overflow and a slow 128-bit division.
     let drift = ns / MILLION * ppm + (ns % MILLION * ppm).div_ceil(MILLION);
     ns.saturating_sub(drift)

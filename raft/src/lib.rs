@@ -192,9 +192,7 @@ pub use lend::{Entries, LentAppend};
 pub use membership::{Change, Membership};
 pub use membership_entry::MEMBERSHIP_VERSION;
 pub use message::{Body, FollowerStamp, LeaderStamp, Message};
-#[cfg(feature = "planted")]
-pub use planted::plant;
-pub use planted::{Bug, Planted, is as is_planted};
+pub use planted::{Bug, Hunt};
 #[doc(hidden)]
 pub use prefetch::{prefetch, prefetch_front};
 pub use progress::FeedState;

@@ -59,7 +59,7 @@ impl MembershipLog {
 
     /// Rolls back the memberships at or after `from`, where the log was truncated.
     pub(crate) fn truncated(&mut self, from: Index) {
-        if_planted!(Planted::MembershipNotRolledBack if self.since >= from => return);
+        if_planted!(Bug::MembershipNotRolledBack if self.since >= from => return);
         while self.since >= from {
             let Some((since, membership)) = self.replaced.pop() else {
                 panic!("truncating from {from}, but no membership before index {} is known", self.since);

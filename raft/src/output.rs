@@ -152,7 +152,7 @@ impl Raft {
         let ballot = self.ballot();
         if ballot != self.writes.handed_out_ballot() {
             let mut vote = ballot.vote;
-            if_planted!(Planted::VoteNotPersisted if vote.is_some() => vote = None);
+            if_planted!(Bug::VoteNotPersisted if vote.is_some() => vote = None);
             out.hard_state = Some(HardState { term: ballot.term, vote, commit: self.commit });
         }
 
@@ -211,7 +211,7 @@ impl Raft {
         out.snapshots_needed.append(&mut outbox.snapshots_needed);
 
         let mut is_durable = self.writes.durable_ballot() == self.ballot();
-        if_planted!(Planted::VoteNotPersisted if !is_durable => is_durable = true);
+        if_planted!(Bug::VoteNotPersisted if !is_durable => is_durable = true);
         let destination = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
         destination.append(&mut outbox.after_persist);
         destination.extend(ack);

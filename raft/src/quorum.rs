@@ -85,14 +85,14 @@ pub fn vote_result(voters: &[ReplicaId], vote: impl Fn(ReplicaId) -> Option<bool
 
 /// Like [`committed_index`], for a membership: the highest index that a quorum of each half has acknowledged.
 pub fn committed_index_joint(membership: &Membership, acked: impl Fn(ReplicaId) -> Index) -> Index {
-    if_planted!(Planted::JointAsUnion => return committed_index(&wrong::union(membership), acked));
+    if_planted!(Bug::JointAsUnion => return committed_index(&wrong::union(membership), acked));
     committed_index(&membership.voters, &acked).min(committed_index(&membership.voters_outgoing, &acked))
 }
 
 /// Like [`vote_result`], for a membership: the vote is won if it is won in both halves, and lost if it is lost in
 /// either.
 pub fn vote_result_joint(membership: &Membership, vote: impl Fn(ReplicaId) -> Option<bool>) -> VoteResult {
-    if_planted!(Planted::JointAsUnion => return vote_result(&wrong::union(membership), vote));
+    if_planted!(Bug::JointAsUnion => return vote_result(&wrong::union(membership), vote));
     let incoming = vote_result(&membership.voters, &vote);
     let outgoing = vote_result(&membership.voters_outgoing, &vote);
     match (incoming, outgoing) {

@@ -110,14 +110,12 @@ pub struct Raft {
 /// Like [`Raft::view`], but borrows neither the role nor the outbox, so that both can be borrowed mutably.
 macro_rules! view_of {
     ($raft:ident) => {{
-        let mut announceable_commit = $raft.applying;
-        if_planted!(Planted::CommitToldEarly => announceable_commit = $raft.commit);
         RaftView {
             id: $raft.id,
             term: $raft.term,
             now: $raft.now,
             commit: $raft.commit,
-            announceable_commit,
+            announceable_commit: $raft.applying,
             log: &$raft.log,
             config: &$raft.config,
             append_entries_max: $raft.append_entries_max,
@@ -362,7 +360,7 @@ impl Raft {
     /// Advances the replica's clock. A time in the past is ignored.
     #[inline]
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
-        if_planted!(Planted::TimeInSteps => return self.now = self.now.max(wrong::clamp_clock_step(self.now, now)));
+        if_planted!(Bug::TimeInSteps => return self.now = self.now.max(wrong::clamp_clock_step(self.now, now)));
         self.now = self.now.max(now);
     }
 

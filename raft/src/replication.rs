@@ -30,7 +30,7 @@ pub(crate) fn send_heartbeat(
     let mut stamp = stamp_for(peer, view);
     if commit < view.announceable_commit {
         stamp.echo = 0;
-        if_planted!(Planted::StampBesideLess => stamp.echo = peer.stamps.echo);
+        if_planted!(Bug::StampBesideLess => stamp.echo = peer.stamps.echo);
     }
 
     outbox.send(view, peer.id, Body::Heartbeat { commit, read_round, stamp });

@@ -23,7 +23,7 @@ impl Raft {
     pub fn step_in_place(&mut self, now: Nanos, message: &mut Message) -> Result<(), Nonsense> {
         self.advance_clock(now);
         let Message { from, to, term, .. } = *message;
-        if_planted!(Planted::HeardForPredecessor if to != self.id => return wrong::step_as(self, now, message));
+        if_planted!(Bug::HeardForPredecessor if to != self.id => return wrong::step_as(self, now, message));
 
         if to != self.id || from == self.id || !self.accepts_sender(message) {
             return Ok(());
@@ -84,7 +84,7 @@ impl Raft {
                 | Body::AppendRejected { .. }
                 | Body::HeartbeatReply { .. }
         );
-        if_planted!(Planted::RemovedVoteCounted if is_response => return true);
+        if_planted!(Bug::RemovedVoteCounted if is_response => return true);
         !is_response || self.members.current.contains(message.from)
     }
 

@@ -18,7 +18,6 @@
 //!
 //! Invariants: `durable <= handed_out`, and no write in flight vouches for more than `handed_out`.
 
-use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::short_queue::ShortQueue;
 use crate::types::{Index, ReplicaId, Term, WriteId};
@@ -96,7 +95,6 @@ impl Writes {
         let last_kept = from - 1;
         self.handed_out = self.handed_out.min(last_kept);
         self.durable = self.durable.min(last_kept);
-        if_planted!(Planted::OlderWriteVouches => return);
         for write in self.in_flight.iter_mut() {
             write.durable_through = last_kept.min(write.durable_through);
         }
@@ -135,7 +133,6 @@ impl Writes {
         }
         while let Some(write) = self.in_flight.pop_if(|write| write.id <= id) {
             self.durable = self.durable.max(write.durable_through);
-            if_planted!(Planted::OlderWriteVouches => self.durable = self.durable.min(self.handed_out));
         }
         assert!(
             self.durable <= self.handed_out,

@@ -172,7 +172,6 @@ impl Merge {
                     let frozen = Frozen { descriptor: cx.descriptor.clone(), snapshot: snapshot.clone() };
                     cx.outbox.events.push(Event::Frozen(frozen.into()));
                 }
-                if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
                 *state = MergeState::SendDue(now + RESEND_INTERVAL_NS);
             }
         }

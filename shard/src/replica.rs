@@ -24,7 +24,6 @@ mod interner;
 mod leader_requests;
 mod members;
 mod merges;
-mod planted;
 mod preread;
 mod proposals;
 mod reads;

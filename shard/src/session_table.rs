@@ -216,7 +216,7 @@ impl SessionTable {
         let Some(session) = self.sessions.remove(&handle) else { return };
         self.size -= session.size();
         debug_assert_eq!(self.size.sessions(), self.sessions.len(), "the size miscounts the sessions");
-        if_planted!(Planted::HorizonStays => return);
+        if_planted!(Bug::HorizonStays => return);
         self.horizon = self.horizon.max(session.highest_number());
     }
 

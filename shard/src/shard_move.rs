@@ -50,7 +50,7 @@ impl Move {
         match (steps_done, role(to)) {
             (0, None) => Some(MoveStep::Add(to)),
             (_, None) => {
-                if_planted!(Planted::MoveWithoutEpoch => return Some(MoveStep::Add(to)));
+                if_planted!(Bug::MoveWithoutEpoch => return Some(MoveStep::Add(to)));
                 None
             }
             (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(MoveStep::Remove(to)),

@@ -49,7 +49,6 @@
 
 mod log_budget;
 mod log_truncation;
-mod planted;
 mod receiver;
 mod saved;
 mod schedule;

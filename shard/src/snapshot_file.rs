@@ -285,7 +285,7 @@ impl SnapshotReader {
         let is = self.digest.finalize();
         let should = u64::from_le_bytes(should);
         if is != should {
-            if_planted!(Planted::DumpNotChecked => return Ok(head));
+            if_planted!(Bug::DumpNotChecked => return Ok(head));
             return Err(DumpError::Checksum { is, should });
         }
         Ok(head)

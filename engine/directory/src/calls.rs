@@ -9,7 +9,6 @@ use crate::reads;
 use crate::zeros::{self, WalWriteStats};
 use floe_os::vfs::{Action, Call, DataPath, File, FileKind, OpenOptions, if_found};
 use floe_os::{environment, open_files};
-use floe_raft::if_planted;
 use floe_shard::Dump;
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult};
 use std::io::{self, BufWriter, Write};
@@ -201,7 +200,6 @@ fn write(path: &DataPath, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
     let file = path.open_with(OpenOptions::WRITE);
     let written = file.and_then(|file| {
         file.write_all_at(bytes, offset)?;
-        if_planted!(Bug::BufferedWriteNotSynced => return Ok(()));
         file.sync_data()
     });
     written.map_err(|error| disk_error(&format!("writing at {offset} of"), path, &error))
@@ -215,7 +213,6 @@ fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_temporary: bool) ->
         );
         data.write(&mut out)?;
         let SyncingWriter { file, len, .. } = out.into_inner()?;
-        if_planted!(Bug::SavedFileNotSynced => return Ok(len));
         if is_temporary { Ok(len) } else { file.sync_all().map(|()| len) }
     };
     write().map_err(|error: io::Error| save_error(path, &error))

@@ -35,7 +35,6 @@ impl DurableDirs {
         if !exists {
             dir.create_dir_all()?;
         }
-        if_planted!(Bug::DirectoryNotSynced => return Ok(()));
         dir.parent().sync()?;
         self.0.lock().insert(dir.clone());
         Ok(())

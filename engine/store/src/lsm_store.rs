@@ -147,7 +147,7 @@ impl LsmStore {
         };
         let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
         let older = older.map(|sealed| {
-            if_planted!(Planted::HalvesShareFlush => return sealed.clone());
+            if_planted!(Bug::HalvesShareFlush => return sealed.clone());
             share(&sealed.memtable)
         });
         [share(self.active.lock().drained())].into_iter().chain(older).collect()

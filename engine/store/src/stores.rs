@@ -202,7 +202,6 @@ impl Stores {
         tree_handle.tree.get_or_init(|| Box::new(tree));
         take(Arc::new(tree_handle))?;
         claims.insert(number, shard);
-        if_planted!(Bug::LiveTreeDeleted => return Ok(()));
         self.strays.lock().remove(&number);
         Ok(())
     }

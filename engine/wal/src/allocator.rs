@@ -12,14 +12,12 @@
 //! freed immediately, so an application that writes little uses little disk space. It has as many spares as any
 //! other log, because starting on a full disk needs one.
 
-mod planted;
-
 use super::ops::{OpPurpose, Ops};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
 use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
 use crate::WalSettings;
 use crate::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use std::collections::VecDeque;
 
 /// The delay before retrying after the disk was full.
@@ -311,7 +309,6 @@ impl SegmentAllocator {
                 self.on_file_in_place(SegmentFile { bytes: spare.bytes, ..file }, position, ops, calls)
             }
             AllocationStep::WritingHeader(file) => {
-                if_planted!(Planted::SegmentNameNotSynced => return self.skip_sync(file, result));
                 result?;
                 ops.issue(
                     OpPurpose::SegmentAllocator,

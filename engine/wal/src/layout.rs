@@ -4,8 +4,6 @@
 //! their data directory, stream, segment, frame and offset. Intact bytes in the wrong place therefore fail the
 //! check, for example old frames in a recycled file, or a frame that a client has stored as a value.
 
-use floe_raft::if_planted;
-
 /// The number at `at`; the caller has checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
@@ -66,7 +64,6 @@ pub(super) fn checksum(seed: u64, bytes: &[u8]) -> u32 {
 /// Returns the salt of a segment. It is derived from the file's name and directory rather than from the header, so
 /// frames stay readable even if both header copies are lost.
 pub fn salt(store_uuid: u128, stream: u32, segment: u64) -> u64 {
-    if_planted!(Planted::StaleFramesReplayed => return 0);
     let store = mix(mix(0, store_uuid as u64), (store_uuid >> 64) as u64);
     mix(mix(store, u64::from(stream)), segment)
 }

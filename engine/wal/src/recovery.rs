@@ -447,7 +447,6 @@ impl Recovery {
         let in_sequence =
             if self.cursor.follows_freed_segments() { header.seq >= seq } else { header.seq == seq };
         let linked = self.cursor.link.is_none_or(|link| link == header.previous);
-        if_planted!(Planted::StaleFramesReplayed => return true);
         header.segment == file.id && header.boot_epoch == segment.boot_epoch && in_sequence && linked
     }
 
@@ -522,7 +521,7 @@ impl Recovery {
         let segment = self.scanned[file_index].file.id;
         for item in items {
             if let Err(Contradiction { shard, reason }) = self.replay.apply(item, segment) {
-                if_planted!(Planted::TornTailIgnored => continue);
+                if_planted!(Bug::TornTailIgnored => continue);
                 let file = self.scanned[file_index].file.path.clone();
                 return Err(RecoveryError::Corruption {
                     file,
@@ -572,7 +571,7 @@ impl Recovery {
             return Ok(());
         }
         // A later boot has recorded that the log continues beyond this frame, so it cannot be a torn write.
-        if_planted!(Planted::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
+        if_planted!(Bug::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
         let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(stop.file_index);
         Err(self.corrupt_frame(stop, last))
     }

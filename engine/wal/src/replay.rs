@@ -152,7 +152,6 @@ impl ReplayedShard {
             Record::Entries { entries, .. } => self.replace_suffix(entries),
             Record::HardState { state, .. } => {
                 self.state.hard_state = state;
-                if_planted!(Planted::HardStateIgnored => self.state.hard_state.vote = None);
             }
             Record::TruncatePrefix { flushed, generation, .. } => self.drop_prefix(flushed, generation),
             Record::SnapshotInstall { mark, generation, descriptor, keep_suffix, .. } => {

@@ -273,8 +273,7 @@ impl Wal {
             let bytes = frame_bytes(frame.body_bytes);
             // Count K from the durable prefix, not from the writes that have completed. Recovery relies on this: a
             // frame proves that the one K before it was durable.
-            let mut seq_max = self.durable + u64::from(self.config.frames_in_flight);
-            if_planted!(Planted::FrameBeyondLimit => seq_max += 2);
+            let seq_max = self.durable + u64::from(self.config.frames_in_flight);
             if frame.seq > seq_max {
                 break;
             }
@@ -406,8 +405,7 @@ impl Wal {
 
     /// The highest sequence up to which everything is durable.
     pub fn durable(&self) -> FrameSeq {
-        if_planted!(Planted::AckBeforeDurable => return self.last_issued());
-        if_planted!(Planted::OutOfOrderDurable => return self.last_done());
+        if_planted!(Bug::AckBeforeDurable => return self.last_issued());
         self.durable
     }
 
@@ -432,11 +430,7 @@ impl Wal {
         }
 
         let outcome = match op.purpose {
-            OpPurpose::Frame(seq) => {
-                let mut written = result.map(drop);
-                if_planted!(Planted::FailedWriteIgnored if written.is_err() => written = Ok(()));
-                written.map(|()| self.on_written(seq, now))
-            }
+            OpPurpose::Frame(seq) => result.map(|_| self.on_written(seq, now)),
             OpPurpose::SegmentAllocator => {
                 self.is_awaiting_segment = false;
                 let in_use = self.current.as_ref().map_or(0, |current| current.file.id);

@@ -38,9 +38,9 @@ fn deliver_heartbeat(raft: &mut Raft, now: Nanos, echo: u64) -> u64 {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_stamp_without_incarnation_offset_is_detected() {
-    plant(Some(Planted::StampOfFormerLife));
+    Bug::plant(Some(Bug::StampOfFormerLife));
     let outcome = std::panic::catch_unwind(freshness_stamp_from_before_restart_is_ignored);
-    plant(None);
+    Bug::plant(None);
     assert!(outcome.is_err());
 }
 

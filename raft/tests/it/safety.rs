@@ -422,34 +422,34 @@ fn groups_that_change_their_members_stay_safe_under_faults_and_recover() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use floe_raft::{Planted, plant};
+    use floe_raft::Bug;
     let membership_bugs = [
-        Planted::SecondChangeUncommitted,
-        Planted::MembershipNotRolledBack,
-        Planted::JointAsUnion,
-        Planted::RemovedVoteCounted,
+        Bug::SecondChangeUncommitted,
+        Bug::MembershipNotRolledBack,
+        Bug::JointAsUnion,
+        Bug::RemovedVoteCounted,
     ];
     for bug in membership_bugs {
-        plant(Some(bug));
+        Bug::plant(Some(bug));
         let found =
             (0..3000).find(|seed| std::panic::catch_unwind(|| run_with_membership_changes(*seed)).is_err());
-        plant(None);
+        Bug::plant(None);
         println!("{bug:?} is found by seed {found:?}");
         assert!(found.is_some(), "{bug:?} is not found");
     }
     for bug in [
-        Planted::VoteNotPersisted,
-        Planted::OldTermCommitCounted,
-        Planted::StampBeforeOwnCommit,
-        Planted::StampBesideLess,
-        Planted::FreshBeforeApplied,
+        Bug::VoteNotPersisted,
+        Bug::OldTermCommitCounted,
+        Bug::StampBeforeOwnCommit,
+        Bug::StampBesideLess,
+        Bug::FreshBeforeApplied,
     ] {
-        plant(Some(bug));
+        Bug::plant(Some(bug));
         let fails = |seed: &u64| {
             std::panic::catch_unwind(|| run(*seed, 3 + 2 * (*seed as usize % 2), None, 4000)).is_err()
         };
         let found = (0..3000).find(fails);
-        plant(None);
+        Bug::plant(None);
         println!("{bug:?} is found by seed {found:?}");
         assert!(found.is_some(), "{bug:?} is not found");
     }

@@ -448,23 +448,23 @@ fn every_script_gives_its_golden_output() {
 #[cfg(feature = "planted")]
 #[test]
 fn scripts_detect_planted_lease_and_freshness_bugs() {
-    use floe_raft::{Planted, plant};
+    use floe_raft::Bug;
     for (bug, script) in [
-        (Planted::LeaseWithoutDrift, "lease"),
-        (Planted::LeaseBeforeNoop, "lease"),
-        (Planted::PromiseBroken, "promise_binds"),
-        (Planted::PromiseBroken, "promise_binds_whatever_the_term"),
-        (Planted::LeaseOutlivesTransfer, "lease_ends_with_transfer"),
-        (Planted::PromiseForgotten, "promise_survives_restart"),
-        (Planted::StampOfDeposedLeader, "freshness_by_a_deposed_leader"),
-        (Planted::StampBeforeOwnCommit, "freshness_before_an_own_commit"),
-        (Planted::StampBesideLess, "freshness_of_a_lagging_follower"),
-        (Planted::FreshBeforeApplied, "freshness_of_a_slow_follower"),
+        (Bug::LeaseWithoutDrift, "lease"),
+        (Bug::LeaseBeforeNoop, "lease"),
+        (Bug::PromiseBroken, "promise_binds"),
+        (Bug::PromiseBroken, "promise_binds_whatever_the_term"),
+        (Bug::LeaseOutlivesTransfer, "lease_ends_with_transfer"),
+        (Bug::PromiseForgotten, "promise_survives_restart"),
+        (Bug::StampOfDeposedLeader, "freshness_by_a_deposed_leader"),
+        (Bug::StampBeforeOwnCommit, "freshness_before_an_own_commit"),
+        (Bug::StampBesideLess, "freshness_of_a_lagging_follower"),
+        (Bug::FreshBeforeApplied, "freshness_of_a_slow_follower"),
     ] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testscripts/{script}.txt"));
-        plant(Some(bug));
+        Bug::plant(Some(bug));
         let outcome = check(&path, false);
-        plant(None);
+        Bug::plant(None);
         assert!(outcome.is_err(), "{script} passes with {bug:?}");
     }
 }

@@ -113,7 +113,6 @@ impl ChangeBuffer {
             "{} bytes without a chunk",
             self.full_bytes
         );
-        if_planted!(Bug::EvictionKeepsFloor => return);
         self.floor = self.floor.max(last);
         self.absorbed.retain(|(_, floor)| *floor > last);
     }
@@ -215,8 +214,7 @@ fn append_unseen(
     let span = change.span();
     let from_first = pieces[pieces.partition_point(|(piece, _)| !piece.reaches(span.start()))..].iter();
     for (piece, seen) in from_first.take_while(|(piece, _)| span.reaches(piece.start())) {
-        let mut is_new = version > *seen;
-        if_planted!(Bug::PiecesShareVersion if !is_new => is_new = true);
+        let is_new = version > *seen;
         if is_new {
             let mut needs_clipping = matches!(span, Span::Range(..));
             if_planted!(Bug::RangeDeleteNotClipped if needs_clipping => needs_clipping = false);

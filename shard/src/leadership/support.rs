@@ -332,7 +332,7 @@ impl Supports {
         // A restarted peer gets a new `GrantedSupport` (rule 2). The old one is no longer renewed, so the followers
         // of its former leaders will hold elections.
         let mut has_restarted = link.outgoing.as_ref().is_some_and(|outgoing| outgoing.boot != boot);
-        if_planted!(Planted::LeaderRestartIgnored if has_restarted => has_restarted = false);
+        if_planted!(Bug::LeaderRestartIgnored if has_restarted => has_restarted = false);
         if has_restarted
             && let Some(former) = link.outgoing.take()
             && former.given.is_running()

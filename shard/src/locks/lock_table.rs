@@ -301,7 +301,6 @@ impl LockTable {
     pub(crate) fn status(&self, id: TransactionId, key: &SmallBytes) -> WitnessStatus {
         let is_at_key = |record: &CommitRecord| {
             let has_key = record.key == *key;
-            if_planted!(Bug::StatusIgnoresKey if !has_key => return true);
             has_key
         };
         if self.records.get(&id).is_some_and(is_at_key) {
@@ -408,7 +407,6 @@ impl LockTable {
         if self.locks.writes.is_empty() {
             return view;
         }
-        if_planted!(Bug::ViewIgnoresLocks => return view);
         Arc::new(GuardedView { view, locks: self.locks.writes.clone() })
     }
 

@@ -11,7 +11,7 @@ use super::state_machine::{CommandResult, Job, JobDone, View};
 use crate::command::{Batch, RowPart, Sums, Verdict, with_batch};
 use crate::query::Versioned;
 use bytes::Bytes;
-use floe_raft::{Mark, if_planted};
+use floe_raft::Mark;
 use std::sync::{Arc, OnceLock};
 
 /// The command that waits for a job, if there is one.
@@ -36,8 +36,6 @@ impl Fetched {
         batch: &Batch<'_>,
         mut read_now: impl FnMut(&[u8], RowPart) -> Option<Option<Versioned>>,
     ) -> Result<Sums, CommandResult> {
-        if_planted!(Planted::FetchedOutlivesCommand if self.verdict().is_some() && batch.keys_read().next().is_some() =>
-            return self.verdict().expect("it was just checked").map_err(CommandResult::ConditionFailed));
         let from_job = Self(self.0.take().filter(|waiting| waiting.at == at)).verdict();
         let from_memory = || batch.judge(|key, part| read_now(key, part).ok_or(())).ok();
         let Some(verdict) = from_job.or_else(from_memory) else {

@@ -114,8 +114,7 @@ impl MemoryStore {
             Err(failed) => return CommandResult::ConditionFailed(failed),
         };
         for (effect_index, effect) in batch.command.effects.iter().enumerate() {
-            if_planted!(Planted::FirstEffectOnly if effect_index > 0 => break);
-            if_planted!(Planted::RangeDeleteIgnored if matches!(effect, EffectView::DeleteRange { .. }) => continue);
+            if_planted!(Bug::FirstEffectOnly if effect_index > 0 => break);
             match effect {
                 EffectView::Put { key, value } => self.put(key, sums.value(effect_index, value), at.index),
                 EffectView::Delete { key } => self.delete(key),
@@ -184,9 +183,7 @@ impl StateMachine for MemoryStore {
 
     /// The snapshot shares the rows copy-on-write, so later writes do not change it.
     fn dump(&self) -> Box<dyn Dump> {
-        let mut rows = self.rows.clone();
-        if_planted!(Planted::DumpLosesRow => self.rows.last().map(|(key, _)| rows.remove(key)));
-        Box::new(RowsSnapshot(rows))
+        Box::new(RowsSnapshot(self.rows.clone()))
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {

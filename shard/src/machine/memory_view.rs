@@ -53,7 +53,7 @@ impl RowTree<Slot> {
                 };
                 let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
                 let mut found = scan(self, &low, high.as_ref(), *reverse, limit, *bytes_max as usize);
-                if_planted!(Planted::BoundaryRowSkipped => super::planted::skip_row(&mut found, &range.start));
+                if_planted!(Bug::BoundaryRowSkipped => super::planted::skip_row(&mut found, &range.start));
                 found
             }
         }

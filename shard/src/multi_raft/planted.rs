@@ -5,7 +5,6 @@ use super::MultiRaft;
 use crate::ids::ShardId;
 use crate::leader_request::LeaderRequest;
 use crate::ownership::MergeRequest;
-use crate::request::{Answer, RequestId};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -29,14 +28,6 @@ impl MultiRaft {
             self.table[slot].mark_broken("a test has broken it".to_owned());
             self.table.touch(slot);
         }
-    }
-
-    /// Planted bug: acknowledges a write that has only been proposed.
-    pub(super) fn answer_early(&mut self, slot: usize, id: RequestId) -> Answer {
-        self.outbox.callers.opened();
-        self.outbox.callers.abandon(id);
-        self.table.touch(slot);
-        Answer::Written { version: self.table[slot].raft.last_mark().index }
     }
 
     /// Planted bug: publishes the merged descriptor when the merge has only been requested.

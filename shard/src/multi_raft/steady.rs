@@ -88,10 +88,7 @@ struct HeldAck {
 impl FastPath {
     /// Sends the acknowledgements whose entries are durable.
     pub(super) fn release_acks(&mut self, sink: &mut dyn Sink) {
-        let may_leave = |ack: &mut HeldAck| {
-            if_planted!(Bug::HeldAckSentEarly if ack.frame > self.durable_frame => return true);
-            ack.frame <= self.durable_frame
-        };
+        let may_leave = |ack: &mut HeldAck| ack.frame <= self.durable_frame;
         while let Some(held) = self.held_acks.pop_front_if(may_leave) {
             sink.send_ack(held.peer, held.shard, held.epoch, held.ack);
         }
@@ -227,7 +224,6 @@ impl MultiRaft {
         }
         self.turn.steps += 1;
         self.table.record_changed(slot);
-        if_planted!(Bug::ReceiptNotPublished => return self.step_steady(slot, out, sink));
         out.turned.push(self.table[slot].shard);
         self.step_steady(slot, out, sink);
     }

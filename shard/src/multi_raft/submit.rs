@@ -59,7 +59,6 @@ impl MultiRaft {
             return Err(recorded);
         }
         self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
-        if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
         self.outbox.callers.opened();
         self.table.touch_raft(slot);
         Ok(())
@@ -215,10 +214,6 @@ impl MultiRaft {
             return Err(answer);
         }
         self.open_request(slot);
-        if_planted!(Bug::ResolveAnsweredEarly if _is_resolve => {
-            self.abandon(id);
-            return Err(Answer::Done);
-        });
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use crate::record::Record;
 use crate::replica::Lifecycle;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
-use floe_raft::{Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
+use floe_raft::{Index, Message, Nanos, Ready, SnapshotInstall, WriteId};
 use std::ops::Range;
 
 /// State that is carried from one turn to the next.
@@ -418,7 +418,6 @@ impl MultiRaft {
         replica.skip_proposals(&mut self.outbox, out);
         self.splits.on_descriptor(&replica.descriptor);
         self.table.refresh_routes(slot, &self.leadership.peers);
-        if_planted!(Planted::InstallBeforeRecord => self.finish_install(slot));
     }
 
     /// Emits Raft's messages. A message without a route is dropped, as if the network had lost it.

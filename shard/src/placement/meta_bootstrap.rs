@@ -24,7 +24,7 @@ const FIRST_SHARD: ShardId = ShardId(1);
 
 /// Whether this descriptor of shard 1 is the one whose voters bootstrap the meta shard.
 fn lists_meta_voters(first: &Descriptor) -> bool {
-    if_planted!(Planted::MetaBornTwice if first.feature_level > 0 => return true);
+    if_planted!(Bug::MetaBornTwice if first.feature_level > 0 => return true);
     u64::from(first.feature_level) == first.epoch.membership
 }
 
@@ -65,7 +65,7 @@ impl Placement {
     /// Whether this node is one of the meta shard's initial voters, and has never had a replica of it.
     pub(crate) fn may_bootstrap_meta(&self, founders: &Descriptor, table: &ReplicaTable) -> bool {
         let mut has_tombstone = self.has_tombstone(ShardId::META);
-        if_planted!(Planted::MetaTombstoneIgnored if has_tombstone => has_tombstone = false);
+        if_planted!(Bug::MetaTombstoneIgnored if has_tombstone => has_tombstone = false);
         founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !has_tombstone
     }
 

@@ -56,7 +56,7 @@ impl Placement {
         let me = self.me.node;
         let seat = |to, node| MemberChange { node, to };
         let mut force = false;
-        if_planted!(Planted::LearnerVotesUnfed => force = true);
+        if_planted!(Bug::LearnerVotesUnfed => force = true);
         let is_ready = |node| {
             replica.descriptor.replica_on(node).is_some_and(|place| replica.raft.is_ready(place.replica))
         };

@@ -145,9 +145,7 @@ impl Replica {
             }
             Ok(page)
         });
-        let mut version = self.version();
-        if_planted!(Bug::PageVersionTakenLate =>
-            version = self.system.ownership.versioned(self.raft.last_mark()).index);
+        let version = self.version();
         outbox.start_job(Waiter::Rows(id, version, page), job);
     }
 
@@ -156,8 +154,7 @@ impl Replica {
     fn check_tenure(&mut self, now: Nanos, outbox: &mut TurnOutbox) {
         let serves_polls =
             self.is_leading() && self.system.ownership.is_serving() && self.system.recording.is_some();
-        let mut epoch = self.descriptor.epoch.range;
-        if_planted!(Bug::PollOutlivesSplit => epoch = 0);
+        let epoch = self.descriptor.epoch.range;
         let tenure = serves_polls.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
             if let Some(polls) = self.work.polls.take() {

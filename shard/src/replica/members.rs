@@ -98,7 +98,7 @@ impl Replica {
     ) -> Result<ChangeAttempt, Refusal> {
         self.check_leads()?;
         let mut is_pending = self.raft.membership_index() > self.applied.index;
-        if_planted!(Planted::SecondChangeUncommitted if is_pending => is_pending = false);
+        if_planted!(Bug::SecondChangeUncommitted if is_pending => is_pending = false);
         if is_pending {
             // The descriptor is out of date until that change is applied, and so is the next replica id.
             return Err(Refusal::Busy(BusyReason::MemberChange));

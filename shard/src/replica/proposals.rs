@@ -15,7 +15,7 @@
 //! term 4, both proposals have definitely failed, and their callers can safely retry.
 
 use crate::request::RequestId;
-use floe_raft::{Index, Mark, Part, ShortQueue, Term, if_planted};
+use floe_raft::{Index, Mark, Part, ShortQueue, Term};
 
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,6 @@ impl Proposals {
         if mark == applied {
             return Some((id, ProposalOutcome::Applied));
         }
-        if_planted!(Planted::AnswerByIndex => return Some((id, ProposalOutcome::Applied)));
         Some((id, ProposalOutcome::Overwritten))
     }
 

@@ -57,10 +57,7 @@ impl Replica {
         }
         match self.machine.check(payload, &self.descriptor.range) {
             Ok(()) => Ok(()),
-            Err(BadPayload::OutOfRange) => {
-                if_planted!(Planted::RangeNotChecked => return Ok(()));
-                Err(self.descriptor.out_of_range())
-            }
+            Err(BadPayload::OutOfRange) => Err(self.descriptor.out_of_range()),
             Err(BadPayload::Malformed(reason)) => Err(malformed(reason)),
         }
     }
@@ -283,9 +280,7 @@ impl Replica {
             return None;
         }
 
-        let mut checked = self.check_read(&read);
-        if_planted!(Planted::EpochCheckedOnEntry if checked.is_err() => checked = Ok(()));
-        if let Err(refusal) = checked {
+        if let Err(refusal) = self.check_read(&read) {
             return Some(count_read(Answer::Refused(refusal), outbox));
         }
 

@@ -234,7 +234,7 @@ impl Replica {
         assert!(!self.incoming.is_installing(), "{}: removed during a snapshot install", self.shard);
         self.lifecycle = Lifecycle::Leaving;
         self.work.splitting = None;
-        if_planted!(Planted::FilesGoneBeforeTombstone => self.machine.destroy());
+        if_planted!(Bug::FilesGoneBeforeTombstone => self.machine.destroy());
         self.work.own_records.clear();
         let record = Record::ShardTombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
         self.write_own(record, Some(OnDurable::Leave));
@@ -664,13 +664,11 @@ fn entry_after(raft: &Raft, applied: Mark, shard: ShardId) -> &Entry {
 #[inline]
 fn is_blocked_by_lock(system: &Lazy<SystemState>, payload: &[u8]) -> bool {
     let is_blocked = system.locks.is_there() && system.locks.blocks(payload);
-    if_planted!(Bug::LocksTestedOnEntry if is_blocked => return false);
     is_blocked
 }
 
 /// Passes a command to the machine. If the machine lacks rows for it, the result is the job that fetches them.
 fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> ApplyOutcome {
-    if_planted!(Planted::RangeNotChecked => return super::planted::execute_in_any_range(machine, at, payload));
     match machine.apply(at, payload, range) {
         CommandResult::Pending => ApplyOutcome::NeedsRows(machine.fetch()),
         result => ApplyOutcome::Command(result),

@@ -92,8 +92,6 @@ impl StoredResult {
             Answer::Value(Some(Versioned { version, value })) => (WRITTEN_WITH_REPLY, *version, value),
             Answer::ConditionFailed { condition } => (CONDITION_FAILED, u64::from(*condition), &[]),
             _ => {
-                if_planted!(Planted::RefusalNoted =>
-                    return Self::of(number, &Answer::ConditionFailed { condition: 0 }, expires));
                 return None;
             }
         };

@@ -18,7 +18,7 @@ use crate::replica::Replica;
 use crate::snapshot_state::{ChunkId, Download, DownloadEnd, IncomingState, Offer, Received};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
-use floe_raft::{Body, LeaderStamp, Message, Nanos, ReplicaId, SnapshotInstall, WriteId, if_planted};
+use floe_raft::{Body, LeaderStamp, Message, Nanos, ReplicaId, SnapshotInstall, WriteId};
 
 /// The most snapshots that one core receives at a time.
 const INCOMING_MAX: usize = 2;
@@ -224,7 +224,6 @@ impl SnapshotReceiver {
             offer.report_failure(replica, "the state machine could not restore the snapshot", outbox);
             return None;
         }
-        if_planted!(Planted::FormerFilesGone => replica.machine.installed());
 
         // The previous state's files stay until `finish_install`, because a crash before the record is durable
         // returns to them.

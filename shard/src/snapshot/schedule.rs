@@ -40,7 +40,7 @@ use crate::snapshot_file::SnapshotFile;
 use crate::snapshot_state::{Manifest, SavingSnapshot, SnapshotKind, Transfer};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
-use floe_raft::{Nanos, ReplicaId, if_planted};
+use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -462,7 +462,6 @@ fn may_snapshot(replica: &Replica) -> bool {
 /// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
 /// child's replicas, so it must not be truncated.
 fn may_change_base(replica: &Replica) -> bool {
-    if_planted!(Planted::DumpBeforeSplitEnds if replica.work.splitting.is_some() => return true);
     replica.work.splitting.is_none()
 }
 
@@ -480,8 +479,7 @@ fn start_snapshot(
     export: Option<Arc<dyn Export>>,
     wal_snapshot_bytes_max: usize,
 ) -> Option<DumpSave> {
-    let mut mark = replica.applied;
-    if_planted!(Planted::DumpMarkTooOld => mark = super::planted::older_mark(replica));
+    let mark = replica.applied;
     let membership = replica.raft.membership_at(replica.applied.index).clone();
     assert!(
         membership == replica.descriptor.membership(),
@@ -493,17 +491,15 @@ fn start_snapshot(
 
     // During an unfinished split a follower gets the state before it, so that it applies the split and creates
     // the child.
-    let mut before_split = match &replica.work.splitting {
+    let before_split = match &replica.work.splitting {
         Some(splitting) if kind == SnapshotKind::ForFollower => Some(&splitting.before),
         _ => None,
     };
-    if_planted!(Planted::DumpSkipsSplit if before_split.is_some() => before_split = None);
     let (mark, descriptor, system) = match before_split {
         Some(before_split) => (before_split.mark, &before_split.descriptor, &before_split.system),
         None => (mark, &replica.descriptor, &*replica.system),
     };
-    let mut system = system.encode();
-    if_planted!(Planted::ResultsNotDumped => system = Bytes::new());
+    let system = system.encode();
     let head = DumpHead::at(mark, descriptor);
 
     let is_small = kind == SnapshotKind::FileNames && replica.machine.internals().is_flush_small();

@@ -50,9 +50,9 @@ impl Splits {
         let shard = child.shard();
         let mut state = child.state;
         self.unfinished_children.insert(shard, (child.parent, state.mark.index));
-        if_planted!(Planted::HalfReplacesReplica => state = super::planted::replace(state, table)?);
+        if_planted!(Bug::HalfReplacesReplica => state = super::planted::replace(state, table)?);
         let mut destroyed = had_replica.then_some(Index::MAX);
-        if_planted!(Planted::HalfIgnoresTombstone if had_replica => destroyed = None);
+        if_planted!(Bug::HalfIgnoresTombstone if had_replica => destroyed = None);
         // The child may exist already, because a restart has replayed the split or because the voter was created
         // empty. Overwriting it, or reviving a destroyed one, would discard its votes and its log.
         if let Some(applied) = table.get(shard).map(|replica| replica.applied.index).or(destroyed) {
@@ -62,8 +62,7 @@ impl Splits {
             self.on_progress(shard, applied);
             return None;
         }
-        if_planted!(Planted::VersionsBeginAnew => state.mark = crate::replica::FOUNDED_AT);
-        if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
+        if_planted!(Bug::VersionsBeginAnew => state.mark = crate::replica::FOUNDED_AT);
         Some((state, if child.inherits_leadership { EARLY_CAMPAIGNS_MAX } else { 0 }))
     }
 

@@ -35,7 +35,7 @@ impl Splits {
     }
 
     fn apply(&mut self, replica: &mut Replica, entry: &Entry, outbox: &mut TurnOutbox) {
-        let Some([mut parent, child]) = Split::of(entry).and_then(|split| split.halves(&replica.descriptor))
+        let Some([parent, child]) = Split::of(entry).and_then(|split| split.halves(&replica.descriptor))
         else {
             // An empty entry is a `Preflush`. Anything else is an outdated split, which does nothing.
             self.needs_preflush |= entry.data.is_empty();
@@ -46,7 +46,6 @@ impl Splits {
             "{:?} cannot split into {parent:?} and {child:?}",
             replica.descriptor
         );
-        if_planted!(Planted::SplitKeepsEpoch => parent.epoch.range -= 1);
         // The parent gets a new end, so it must reject late `Absorb` entries from earlier neighbours. A shard that
         // has never merged cannot get one, and keeps 0.
         let whole = replica.system.ownership;
@@ -113,8 +112,5 @@ impl Splits {
 
 /// Copies the part of a replica's state that the descriptor covers. Returns `None` if its machine cannot split.
 pub(super) fn saved_part(replica: &Replica, mark: Mark, part: (Descriptor, Ownership)) -> Option<SavedState> {
-    let mut state = SavedState::cut(&*replica.machine, &replica.system, mark, part)?;
-    let is_child = state.descriptor.shard != replica.shard;
-    if_planted!(Bug::LocksNotInherited if is_child => state.system.locks = <_>::default());
-    Some(state)
+    SavedState::cut(&*replica.machine, &replica.system, mark, part)
 }

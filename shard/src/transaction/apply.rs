@@ -226,9 +226,7 @@ impl Applier<'_, '_> {
 
     fn stage(&mut self, id: TransactionId, part: PreparedPart, record: CommitRecord) -> StepResult {
         // The transaction may have been aborted after `CheckStatus` found this part missing.
-        let mut is_barred = self.cx.system.locks.is_barred(id);
-        if_planted!(Bug::StageIgnoresWatermark if is_barred => is_barred = false);
-        if is_barred {
+        if self.cx.system.locks.is_barred(id) {
             return StepResult::Rejected(Refusal::Aborted);
         }
         // Reserve room for the record now, because resolving the part must not fail.
@@ -238,12 +236,10 @@ impl Applier<'_, '_> {
         self.lock_part(id, part);
         let stamp = self.entry.stamp.map(|stamp| (stamp.handle, stamp.number, stamp.lowest_open));
         self.cx.system.locks.add_staged(id, StagedInfo { record, stamp });
-        if_planted!(Bug::StampNotedAtStage => return StepResult::Applied);
         StepResult::Staged
     }
 
     fn lock_part(&mut self, id: TransactionId, part: PreparedPart) {
-        if_planted!(Bug::WriteLockKeepsReaders => self.leader = None);
         // The primary may commit at any moment from now on without this shard knowing, so optimistic locks must
         // treat the write lock as a write.
         self.break_optimistic_locks(&part.changes);
@@ -259,9 +255,7 @@ impl Applier<'_, '_> {
         changes: Vec<Change>,
     ) -> StepResult {
         // A participant may have discarded its part after `CheckStatus` barred this id.
-        let mut is_barred = self.cx.system.locks.is_barred(id);
-        if_planted!(Bug::WatermarkIgnored if is_barred => is_barred = false);
-        if is_barred {
+        if self.cx.system.locks.is_barred(id) {
             return StepResult::Rejected(Refusal::Aborted);
         }
         // Check for room first, because the record must be stored once the part is written.
@@ -328,7 +322,7 @@ impl Applier<'_, '_> {
                 continue;
             }
             if let Some(staged) = staged {
-                self.record_staged_commit(id, &part.primary, staged);
+                self.record_staged_commit(id, staged);
             }
             self.cx.outbox.computed_bytes += part.size();
             changes.extend(part.changes);
@@ -345,19 +339,13 @@ impl Applier<'_, '_> {
         StepResult::Applied
     }
 
-    fn record_staged_commit(
-        &mut self,
-        id: TransactionId,
-        primary: &SmallBytes,
-        StagedInfo { record, stamp }: StagedInfo,
-    ) {
+    fn record_staged_commit(&mut self, id: TransactionId, StagedInfo { record, stamp }: StagedInfo) {
         // The result is stored even if the session table is full, because the write can no longer be rejected.
         if let Some((handle, number, lowest_open)) = stamp {
             let written = Answer::Written { version: self.entry.at.index };
             let index = self.cx.applied.index + 1;
             self.cx.system.sessions.record(index, Stamp { handle, number, lowest_open }, &written);
         }
-        if_planted!(Bug::NoReceipt if record.key != *primary => return);
         self.cx.system.locks.add_record(id, record);
     }
 
@@ -474,7 +462,6 @@ impl Applier<'_, '_> {
             ));
         };
         *cx.last_write = at.index;
-        if_planted!(Bug::ResolveNotRecorded => return Ok(()));
         record_write(cx.system, cx.machine, at.index, payload);
         Ok(())
     }
@@ -522,7 +509,6 @@ fn clip_range_deletes(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
 fn read_locks(part: &ArchivedPart, unchanged: Vec<SmallBytes>) -> Vec<Span> {
     let mut locked = Vec::new();
     for check in part.checks() {
-        if_planted!(Bug::ReadsNotLocked => continue);
         let span = check.span();
         let is_written = part.written_spans().take(8).any(|written| written == span);
         if !is_written {

@@ -21,7 +21,7 @@ use crate::command::transaction::{Access, Span, TransactionId};
 use crate::leader_request::{READ_KEYS_MAX, Ticket};
 use crate::locks::AccessIndex;
 use crate::request::RequestId;
-use floe_raft::{Nanos, if_planted, mix};
+use floe_raft::{Nanos, mix};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A call's claims expire this long after its last request to the shard.
@@ -270,7 +270,6 @@ impl Claims {
         match position {
             ClaimPosition::Ticket(own) => {
                 let is_other = |other| other != own;
-                if_planted!(Bug::WaitsForYounger => return self.last_conflict(span, access, LAST_TICKET, is_other));
                 let ahead = self.last_conflict(span, access, own, is_other);
                 debug_assert!(ahead < Some(own), "{own:?} would wait for the higher ticket {ahead:?}");
                 ahead
@@ -313,7 +312,6 @@ impl Claims {
         while let Some(&(at, ticket)) = self.expiries.first()
             && at <= now
         {
-            if_planted!(Bug::ClaimsNeverLapse => break);
             self.expiries.pop_first();
             let call = self.calls.get_mut(&ticket).expect("a lease is removed with its call");
             debug_assert_eq!(call.expires_at, Some(at), "{ticket:?} has more than one lease");

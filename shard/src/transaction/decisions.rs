@@ -21,7 +21,7 @@
 use crate::command::transaction::{Access, Change, Cleanup, SmallBytes, Span, TransactionId};
 use crate::locks::LockTable;
 use crate::request::RequestId;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use std::collections::BTreeMap;
 
 /// A longer value is not read from a part, because it would have to be sent again as the condition of the commit.
@@ -104,9 +104,7 @@ impl Decisions {
     pub(super) fn source_of<'a>(&self, locks: &'a LockTable, key: &[u8]) -> RowSource<'a> {
         let Some(id) = locks.holder(Span::Key(key), Access::Read) else { return RowSource::Store };
         let decision = self.decided.get(&id);
-        if_planted!(Bug::UndecidedPartRead if decision.is_none() => return source_in_part(locks, id, key));
         let Some(decision) = decision else { return RowSource::Locked(id) };
-        if_planted!(Bug::AbortedPartRead if !decision.commits => return source_in_part(locks, id, key));
         if decision.commits { source_in_part(locks, id, key) } else { RowSource::Store }
     }
 
@@ -116,7 +114,6 @@ impl Decisions {
         if self.decided.is_empty() {
             return None;
         }
-        if_planted!(Bug::AgeFromStage => return None);
         let decision = self.decided.get(&locks.holder(span, Access::Read)?)?;
         decision.commits.then_some(decision.at)
     }
@@ -131,10 +128,7 @@ fn source_in_part<'a>(locks: &'a LockTable, id: TransactionId, key: &[u8]) -> Ro
     let last_write = changes.iter().rfind(|change| change.span().overlaps(&Span::Key(key)));
     match last_write {
         Some(Change::Put(_, value)) if value.len() <= VALUE_BYTES_MAX => RowSource::Part(Some(value)),
-        Some(Change::Put(..)) => {
-            if_planted!(Bug::LongDecidedValueSkipped => return RowSource::Store);
-            RowSource::Locked(id)
-        }
+        Some(Change::Put(..)) => RowSource::Locked(id),
         Some(Change::Delete(_) | Change::DeleteRange(..)) => RowSource::Part(None),
         _ => RowSource::Locked(id),
     }

@@ -12,7 +12,6 @@ use crate::command::transaction::{
 use crate::machine::{QueryResult, StateView};
 use crate::query::{Query, Versioned};
 use crate::replica_context::ReplicaContext;
-use floe_raft::if_planted;
 use std::collections::BTreeMap;
 
 /// The maximum number of rows that a core reads itself for one entry or request. Larger reads go to a background
@@ -262,7 +261,6 @@ impl Evaluator<'_, '_> {
                 start = SmallBytes::from(&last.key).successor();
                 continue;
             }
-            if_planted!(Bug::RangeNotCounted if count > 0 => return Ok(true));
             return Ok(count == 0);
         }
     }

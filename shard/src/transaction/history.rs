@@ -33,10 +33,8 @@ impl ViewNote {
     /// unchanged. Returns `None` if it is too new.
     #[inline]
     pub fn unchanged_since(&self, version: Option<u64>) -> Option<Nanos> {
-        let mut last_change = version.unwrap_or(self.last_delete);
-        if_planted!(Bug::NoteIgnoresDeletes if version.is_none() => last_change = 0);
-        let mut first_covering = self.samples.iter().position(|(version, _)| *version >= last_change)?;
-        if_planted!(Bug::NoteSampleTooOld if first_covering > 0 => first_covering -= 1);
+        let last_change = version.unwrap_or(self.last_delete);
+        let first_covering = self.samples.iter().position(|(version, _)| *version >= last_change)?;
         Some(self.samples[first_covering].1)
     }
 
@@ -95,8 +93,7 @@ impl History {
         // A missing key or a range may have been changed by a delete, which leaves no version behind. Such a page
         // counts as no older than the shard's last delete.
         let has_gaps = |page: &Page| page.rows.is_empty() || matches!(page.covered, Span::Range(..));
-        let mut depends_on_deletes = pages.iter().any(has_gaps);
-        if_planted!(Bug::AgeIgnoresDeletes if depends_on_deletes => depends_on_deletes = false);
+        let depends_on_deletes = pages.iter().any(has_gaps);
         let floor = if depends_on_deletes { self.last_delete } else { 0 };
         let versions = pages.iter().flat_map(|page| &page.rows).map(|(_, version, _)| *version);
         let newest = versions.fold(floor, u64::max);

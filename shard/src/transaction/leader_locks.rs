@@ -304,7 +304,6 @@ impl LeaderLocks {
             return None;
         }
         let pause = self.pauses.covering(span)?;
-        if_planted!(Bug::WritesPassPause => return None);
         Some(Blocker::Pause(pause))
     }
 

@@ -18,7 +18,6 @@ use crate::outbox::{PageInFlight, Requester, TurnOutbox, Waiter};
 use crate::query::{Query, Row, Versioned};
 use crate::replica_context::ReplicaContext;
 use crate::request::{Answer, Refusal};
-use floe_raft::if_planted;
 
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
@@ -113,8 +112,7 @@ fn row_now(key: &[u8], decisions: &Decisions, cx: &ReplicaContext<'_>) -> Option
         return cx.machine.internals().row_now(key);
     };
     // The row gets its version only when the part is written, and other entries may come first.
-    let mut version = 0;
-    if_planted!(Bug::DecidedReadVersioned => version = cx.system.ownership.versioned(cx.raft.last_mark()).index + 2);
+    let version = 0;
     Some(value.map(|value| Versioned { version, value: value.to_bytes() }))
 }
 
@@ -271,8 +269,7 @@ fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Repli
     let since = pages.iter().filter_map(decided_at).fold(since, u64::max);
     let claimed = if reads.ticket.is_none() { pages.iter().position(is_claimed) } else { None };
     let elapsed = cx.now.saturating_sub(since);
-    let mut age_ns = cx.raft.clock_margins().min_elapsed_on_other_clocks(elapsed);
-    if_planted!(Bug::NoDriftMargin if age_ns > 0 => age_ns = elapsed);
+    let age_ns = cx.raft.clock_margins().min_elapsed_on_other_clocks(elapsed);
     Pages {
         age_ns,
         highest_ticket: cx.outbox.contention.highest_ticket,

@@ -375,7 +375,7 @@ impl Participant {
     /// `bytes_max`.
     pub(crate) fn advance(&mut self, bytes_max: usize, cx: &mut ReplicaContext<'_>) {
         let Some(leader) = &mut self.leader else { return };
-        for broken in leader.pauses.advance(&leader.waiting, &leader.decisions, &mut self.flush_guard, cx) {
+        for broken in leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx) {
             leader.waiting.free(Blocker::Pause(broken));
         }
         leader.inflight_writes.drop_applied(cx.applied.index);

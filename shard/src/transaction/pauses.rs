@@ -18,7 +18,6 @@
 //!
 //! Only snapshots whose pings have already passed can interrupt a rest, so the writers always get one in full.
 
-use super::decisions::Decisions;
 use super::waiting::{Blocker, Waiting};
 use crate::command::transaction::{Access, Span, Token};
 use crate::leader_request::{Checkpoint, LeaderReply, PauseView};
@@ -27,7 +26,7 @@ use crate::machine::DumpHead;
 use crate::outbox::TurnOutbox;
 use crate::replica_context::ReplicaContext;
 use crate::request::{Answer, Refusal, RequestId};
-use floe_raft::{Index, Nanos, if_planted};
+use floe_raft::{Index, Nanos};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -140,17 +139,14 @@ impl Pauses {
     pub(super) fn advance(
         &mut self,
         waiting: &Waiting,
-        decisions: &Decisions,
         guard: &mut Weak<()>,
         cx: &mut ReplicaContext<'_>,
     ) -> Vec<Token> {
         let mut broken = Vec::new();
         for (&token, pause) in &mut self.by_token {
             let locks = &cx.system.locks;
-            let mut spans = pause.spans.iter().map(Span::borrowed);
-            let mut holder = spans.clone().find_map(|span| locks.holder(span, Access::Read));
-            if_planted!(Bug::PauseSkipsDecided if holder.is_some() =>
-                holder = spans.find_map(|span| decisions.undecided_holder(locks, span, Access::Read)));
+            let holder =
+                pause.spans.iter().map(Span::borrowed).find_map(|span| locks.holder(span, Access::Read));
             let is_holder_overdue = holder.is_some_and(|id| waiting.is_overdue(Blocker::Part(id)));
             if cx.now >= pause.until || is_holder_overdue {
                 broken.push(token);
@@ -161,7 +157,6 @@ impl Pauses {
             if cx.applied.index < index {
                 continue;
             }
-            if_planted!(Bug::PauseIgnoresLocks if holder.is_some() => holder = None);
             // The holder may already have committed in other shards, whose views then contain its writes.
             if holder.is_some() {
                 continue;

@@ -39,6 +39,8 @@ fn assert_stable(cluster: &mut Cluster, leader: usize) {
 fn assert_leader_replaced_after(cut: impl Fn(usize, usize) -> (usize, usize)) {
     let (mut cluster, old) = settled_cluster();
     cluster.cut.extend(others(old).map(|other| cut(old, other)));
+    // An idle leader has no timers, and only loses its lease. It steps down once a request is waiting.
+    cluster.submit(old, crate::cluster::write(S1, b"a", b"unanswered"));
     let began = cluster.now;
     let next = |cluster: &Cluster| others(old).into_iter().find(|&node| cluster.leads(node, S1));
     cluster.run_until("another leader", |cluster| next(cluster).is_some());
@@ -105,6 +107,7 @@ fn leader_without_quorum_steps_down_even_if_no_successor_can_be_elected() {
     let before = terms(&cluster);
     cluster.cut.extend([(leader, one), (leader, other)]);
     cluster.cut_both_ways(one, other);
+    cluster.submit(leader, crate::cluster::write(S1, b"a", b"unanswered"));
     cluster.run(2 * ELECTION_TIMEOUT_MS);
     assert_eq!(cluster.leader_of(S1), None, "the leader should step down without responses");
     cluster.run(10 * ELECTION_TIMEOUT_MS);
@@ -133,22 +136,22 @@ fn node_returning_from_partition_raises_no_term() {
     cluster.assert_equal_states(S1);
 }
 
-/// A leader's messages may be queued behind a long frame from its core, so a follower postpones its campaign while such
-/// a frame arrives. It must not wait forever, because the leader may have stepped down in the meantime.
+/// A follower's responses may be queued behind a long frame from its core, so the leader does not step down while such
+/// a frame arrives. It must not wait forever, because the follower may be gone.
 #[test]
-fn long_frame_from_leader_delays_campaign_for_a_bounded_time() {
+fn long_frames_from_followers_delay_stepping_down_for_a_bounded_time() {
     let (mut cluster, leader) = settled_cluster();
-    let [follower, _] = others(leader);
-    cluster.cut.insert((leader, follower));
-    let before = cluster.nodes[follower].multi.stats().campaigns;
-    let mut campaigns_after_three_timeouts = || {
+    cluster.held.extend(others(leader).map(|follower| (follower, leader)));
+    cluster.submit(leader, crate::cluster::write(S1, b"a", b"unanswered"));
+    let mut leads_after_three_timeouts = || {
         for _ in 0..3 * ELECTION_TIMEOUT_MS / 10 {
             cluster.run(10);
-            let now = cluster.now;
-            cluster.nodes[follower].multi.on_arriving(now, crate::cluster::addr(leader));
+            for follower in others(leader) {
+                cluster.nodes[leader].multi.on_arriving(cluster.now, crate::cluster::addr(follower));
+            }
         }
-        cluster.nodes[follower].multi.stats().campaigns
+        cluster.leads(leader, S1)
     };
-    assert_eq!(campaigns_after_three_timeouts(), before);
-    assert!(campaigns_after_three_timeouts() > before);
+    assert!(leads_after_three_timeouts());
+    assert!(!leads_after_three_timeouts());
 }

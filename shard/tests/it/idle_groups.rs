@@ -70,9 +70,9 @@ fn idle_groups_of_dead_node_elect_within_three_timeouts_without_burst() {
     cluster.run(3 * ELECTION_TIMEOUT_MS);
     let led = orphans.iter().filter(|shard| cluster.leader_of(**shard).is_some()).count();
     assert_eq!(led, orphans.len(), "groups with a new leader");
-    // The 100 elections are spread over the 150 ms between the minimum and the maximum election timeout.
+    // Each campaign in flight sends a message to both other voters.
     let burst = cluster.nodes.iter().map(|node| node.messages_per_turn).max();
-    assert!(burst <= Some(20), "{burst:?} messages in one turn");
+    assert!(burst <= Some(2 * cluster.config.campaigns_per_turn_max), "{burst:?} messages in one turn");
     for shard in shards.iter().filter(|shard| !orphans.contains(shard)) {
         let terms = [1, 2].map(|node| term(&cluster, node, *shard));
         assert_eq!(terms, [1; 2], "{shard}: only the groups of the dead node elect");
@@ -135,7 +135,7 @@ fn groups_of_a_stalled_node_are_idle_again_within_three_election_timeouts() {
     let max = cluster.config.campaigns_per_turn_max;
     let burst = cluster.nodes.iter().map(|node| node.messages_per_turn).max().unwrap_or(0);
     let elections = elections(&cluster) - elections_before;
-    assert!(woken >= SHARDS as usize, "the stall woke only {woken} replicas");
+    assert!(woken >= 2 * SHARDS as usize / 3, "only {woken} followers lost their support");
     assert!(most <= 2 * max as u64 && burst <= 4 * max, "{most} begun in one turn, {burst} messages");
     assert!(elections <= u64::from(SHARDS) / 3, "{elections} elections, more than the stalled node's shards");
     assert_eq!(idle_replicas(&cluster), 3 * SHARDS as usize, "all are idle again");

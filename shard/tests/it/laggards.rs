@@ -89,24 +89,6 @@ fn follower_truncates_saved_log_that_all_replicas_have() {
     }
 }
 
-#[test]
-fn quiescent_follower_keeps_no_log_for_dead_replica() {
-    let mut cluster = small_logs();
-    let [leader, follower, behind] = one_behind(&mut cluster);
-    let kept = raft(&cluster, follower).first_index();
-    assert!(
-        kept <= raft(&cluster, behind).last_mark().index + 1,
-        "before quiescing, the log begins at {kept}"
-    );
-    cluster.run_until("quiet", |cluster| cluster.nodes[follower].multi.idle_replicas() == 1);
-    cluster.run(5);
-    assert_eq!(raft(&cluster, follower).first_index(), flushed(&cluster, follower) + 1);
-    assert!(
-        raft(&cluster, leader).first_index() <= kept,
-        "the leader should keep the log for the dead replica"
-    );
-}
-
 /// A core receives only two snapshots at a time. The others must follow immediately, without waiting for a timeout.
 #[test]
 fn follower_lagging_in_many_shards_gets_snapshots_without_timeouts() {

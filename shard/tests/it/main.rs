@@ -313,17 +313,19 @@ fn isolated_leader_serves_no_stale_read() {
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
     cluster.isolated.insert(old);
-    let read = cluster.submit(old, get(S1, b"a", Consistency::Linearizable));
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"2");
+    let read = cluster.submit(old, get(S1, b"a", Consistency::Linearizable));
     cluster.run(1000);
     let answer = cluster.nodes[old].answers.get(&read);
     assert_matches!(answer, Some(Answer::Refused(Refusal::NotLeader { .. })));
 }
 
 #[test]
-fn linearizable_reads_see_earlier_writes_and_share_one_round() {
-    let mut cluster = one_shard();
+fn reads_without_leases_see_earlier_writes_and_share_one_round() {
+    let mut config = ShardConfig::default();
+    config.raft.leases = false;
+    let mut cluster = Cluster::new(config, 1);
     let leader = cluster.await_leader(S1);
     for round in 0..20_u8 {
         cluster.put(leader, S1, b"a", &[round]);

@@ -376,6 +376,9 @@ fn membership_survives_restart_of_all_nodes() {
     for node in 0..4 {
         cluster.restart(node, false);
     }
+    // The learner may not know that its demotion has committed. If it is elected, it transfers the leadership.
+    cluster.await_leader(S1);
+    cluster.run(300);
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 5);
     cluster.run(300);

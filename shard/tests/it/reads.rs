@@ -102,9 +102,6 @@ fn follower_read_waits_until_read_index_is_applied() {
 #[test]
 fn deposed_idle_leader_rejects_stale_read_beyond_its_bound() {
     let mut cluster = one_shard();
-    for node in cluster.nodes.iter_mut() {
-        node.multi.allow_promises(150 * MS);
-    }
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
     cluster.run_until("idle", |cluster| cluster.nodes[old].multi.idle_replicas() == 1);
@@ -144,14 +141,14 @@ fn follower_read_wakes_idle_group_without_election() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
-    cluster.run_until("quiet", quiet);
+    let is_idle = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
+    cluster.run_until("idle", is_idle);
     let term = cluster.nodes[leader].multi.status(S1).unwrap().term;
     let began = cluster.now;
     let answer = cluster.request(others(leader)[0], get(S1, b"a", LOCAL));
     assert_eq!(value_of(&answer), Some(&b"1"[..]));
     assert!(cluster.now - began <= 10 * MS, "{} ns for two rounds", cluster.now - began);
-    cluster.run_until("quiet again", quiet);
+    cluster.run_until("idle again", is_idle);
     assert_eq!(cluster.nodes[leader].multi.status(S1).unwrap().term, term);
 }
 
@@ -163,11 +160,13 @@ fn stale(ms: u64) -> Consistency {
 fn fresh_replica_serves_stale_read_immediately_without_read_index() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
-    cluster.put(leader, S1, b"a", b"1");
-    cluster.run(200);
+    // Followers learn from the appends how fresh they are.
+    for _ in 0..3 {
+        cluster.put(leader, S1, b"a", b"1");
+    }
     for node in 0..3 {
         for _ in 0..200 {
-            cluster.turn();
+            cluster.put(leader, S1, b"a", b"1");
             let id = cluster.submit(node, get(S1, b"a", stale(100)));
             let answer = cluster.nodes[node].answers.remove(&id);
             assert_eq!(
@@ -232,6 +231,7 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     cluster.put(leader, S1, b"a", b"1");
     cluster.run(200);
     let alone = others(leader)[0];
+    assert_matches!(cluster.request(alone, get(S1, b"a", stale(10))), Answer::Value(Some(_)));
     cluster.isolated.insert(alone);
     let began = cluster.now;
     assert_matches!(cluster.request(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_)));
@@ -250,15 +250,14 @@ fn idle_follower_requests_read_index_for_stale_read() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
-    cluster.run_until("quiet", quiet);
+    let is_idle = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
+    cluster.run_until("idle", is_idle);
     cluster.run(1000);
     let began = cluster.now;
     let answer = cluster.request(others(leader)[0], get(S1, b"a", stale(50)));
     assert_eq!(value_of(&answer), Some(&b"1"[..]));
     let took = (cluster.now - began) / MS;
-    assert!((2..=10).contains(&took), "{took} ms for two rounds");
-    assert!(!quiet(&cluster));
+    assert!((2..=10).contains(&took), "{took} ms to ask the leader");
 }
 
 /// A quiesced leader's core continues to send heartbeats. They prove nothing about freshness, because that core cannot
@@ -268,8 +267,8 @@ fn core_heartbeats_of_idle_leader_do_not_prove_freshness() {
     let mut cluster = Cluster::of_five();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
-    let quiet = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
-    cluster.run_until("quiet", quiet);
+    let is_idle = |cluster: &Cluster| cluster.nodes.iter().all(|node| node.multi.idle_replicas() == 1);
+    cluster.run_until("idle", is_idle);
     let follower = (old + 1) % 5;
     for one in [old, follower] {
         for two in (0..5).filter(|&two| two != old && two != follower) {

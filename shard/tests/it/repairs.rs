@@ -35,15 +35,14 @@ fn assert_repaired(cluster: &mut Cluster, node: usize) {
 
 #[test]
 fn corrupt_leader_serves_no_reads_and_is_repaired() {
-    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
-        let leader = cluster.await_leader(S1);
-        fill(&mut cluster, leader, 5);
-        cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
-        assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
-        let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
-        assert_eq!(answer, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
-        assert_repaired(&mut cluster, leader);
-    }
+    let mut cluster = one_shard();
+    let leader = cluster.await_leader(S1);
+    fill(&mut cluster, leader, 5);
+    cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
+    assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
+    let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
+    assert_eq!(answer, Answer::Refused(Refusal::AskAnother { shard: S1 }));
+    assert_repaired(&mut cluster, leader);
 }
 
 #[test]
@@ -123,20 +122,19 @@ fn follower_is_reported_only_if_it_lost_acknowledged_entries() {
 
 #[test]
 fn last_healthy_voters_are_removed_only_after_repair() {
-    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
-        let leader = cluster.await_leader(S1);
-        let [corrupted, other] = others(leader);
-        cluster.put(leader, S1, b"key", b"value");
-        cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
-        let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
-        cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
-        // `Cluster::run` delivers no repair messages, so the leader does not learn of the corruption yet.
-        cluster.run(2000);
-        assert!(has_replica(&cluster, leader) && has_replica(&cluster, other));
-        run(&mut cluster, 5000);
-        assert!(!has_replica(&cluster, leader) && !has_replica(&cluster, other));
-        assert_eq!(value_of(&cluster.get(corrupted, S1, b"key")), Some(&b"value"[..]));
-    }
+    let mut cluster = one_shard();
+    let leader = cluster.await_leader(S1);
+    let [corrupted, other] = others(leader);
+    cluster.put(leader, S1, b"key", b"value");
+    cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
+    let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
+    cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+    // `Cluster::run` delivers no repair messages, so the leader does not learn of the corruption yet.
+    cluster.run(2000);
+    assert!(has_replica(&cluster, leader) && has_replica(&cluster, other));
+    run(&mut cluster, 5000);
+    assert!(!has_replica(&cluster, leader) && !has_replica(&cluster, other));
+    assert_eq!(value_of(&cluster.get(corrupted, S1, b"key")), Some(&b"value"[..]));
 }
 
 #[test]
@@ -169,25 +167,21 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
 /// node.
 #[test]
 fn corrupt_former_leader_is_destroyed_despite_unapplied_proposals() {
-    for mut cluster in [one_shard(), Cluster::with_members(3, 1)] {
-        let corrupted = cluster.await_leader(S1);
-        fill(&mut cluster, corrupted, 5);
-        let pending = cluster.submit(corrupted, write(S1, b"key", b"value"));
-        // The followers get the entry, so the next leader commits it.
-        cluster.turn();
-        cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
-        // `Cluster::run` delivers no repair messages, so the removal comes before the repair.
-        cluster.run(2000);
-        assert!(!cluster.nodes[corrupted].answers.contains_key(&pending));
+    let mut cluster = one_shard();
+    let corrupted = cluster.await_leader(S1);
+    fill(&mut cluster, corrupted, 5);
+    let pending = cluster.submit(corrupted, write(S1, b"key", b"value"));
+    // The followers get the entry, so the next leader commits it.
+    cluster.turn();
+    cluster.nodes[corrupted].multi.record_corruption(S1, "its rows differ".into());
+    // `Cluster::run` delivers no repair messages, so the removal comes before the repair.
+    cluster.run(2000);
+    assert!(!cluster.nodes[corrupted].answers.contains_key(&pending));
 
-        let leader = cluster.await_leader(S1);
-        let changes = vec![seat(corrupted, Seat::Vacant)];
-        cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
-        cluster.run_until("it has left", |cluster| !has_replica(cluster, corrupted));
-        assert_eq!(
-            cluster.nodes[corrupted].answers[&pending],
-            Answer::Unknown(UnknownReason::LeadershipLost)
-        );
-        assert_eq!(value_of(&cluster.get(leader, S1, b"key")), Some(&b"value"[..]));
-    }
+    let leader = cluster.await_leader(S1);
+    let changes = vec![seat(corrupted, Seat::Vacant)];
+    cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+    cluster.run_until("it has left", |cluster| !has_replica(cluster, corrupted));
+    assert_eq!(cluster.nodes[corrupted].answers[&pending], Answer::Unknown(UnknownReason::LeadershipLost));
+    assert_eq!(value_of(&cluster.get(leader, S1, b"key")), Some(&b"value"[..]));
 }

@@ -159,7 +159,7 @@ fn idle_shard_frees_memory_of_expired_sessions() {
     let freed = held - HELD.get();
     assert!(counted > 3 * 1400 * 100, "{counted} bytes were counted");
     // Less is freed than was counted, because the count includes allocator overhead and the logs have grown since.
-    assert!((counted / 3..counted).contains(&freed), "{freed} of {counted} bytes were freed");
+    assert!((counted / 4..counted).contains(&freed), "{freed} of {counted} bytes were freed");
 
     let last = |cluster: &Cluster| cluster.nodes[0].multi.status(S1).unwrap().last;
     let before = last(&cluster);

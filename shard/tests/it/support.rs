@@ -486,7 +486,7 @@ macro_rules! scenarios {
         #[cfg(feature = "planted")]
         #[test]
         fn planted_bugs_break_their_scenarios() {
-            use floe_raft::{Bug, Bug::*, Planted};
+            use floe_raft::{Bug, Bug::*};
             $(for bug in [$($bug),+] {
                 Bug::plant(Some(bug));
                 assert!(std::panic::catch_unwind($name).is_err(), "{bug:?} passes {}", stringify!($name));
@@ -498,7 +498,7 @@ macro_rules! scenarios {
 scenarios! {
     shard_of_dead_node_elects_new_leader: NoLapsePass;
     restarted_follower_of_idle_shard_catches_up: NoSettlePass;
-    followers_of_restarted_leader_elect_successor: Released(Planted::LeaderRestartIgnored);
+    followers_of_restarted_leader_elect_successor: LeaderRestartIgnored;
     followers_of_leader_that_cannot_receive_elect_successor: AsksWhenDeaf;
     leader_supported_by_minority_releases_its_followers: NoCall;
     lost_release_is_repeated: ReleaseOnce;

@@ -53,8 +53,3 @@ pub mod run;
 mod tests;
 pub mod workload;
 pub mod world;
-
-/// Pins the signature of the released function that plants a bug. The program that pins the rest of the API cannot
-/// do so, because it is built without this feature.
-#[cfg(feature = "planted")]
-const _: fn(Option<floe_raft::Planted>) = floe_raft::plant;

@@ -163,7 +163,6 @@ impl Slice<'_> {
         for (key, version) in &batch.rows {
             let key = key.to_bytes();
             deletes.delete(key.clone());
-            if_planted!(Bug::DeleteUnconditional => continue);
             deletes.if_version(key, *version);
         }
         let command = floe_shard::encode(&deletes, batch.route.range_epoch).ok()?;

@@ -603,7 +603,7 @@ impl PlacementDriver {
         // A repeated request finds its directory already registered, and must not get a second number.
         let mut owner = draft.owner_of(node_info.store);
         if_planted!(
-            Planted::JoinedTwice => owner.take_if(|record| !self.node_stats.contains_key(&record.node_info.node))
+            Bug::JoinedTwice => owner.take_if(|record| !self.node_stats.contains_key(&record.node_info.node))
         );
         if owner.is_some() {
             return Ok(());

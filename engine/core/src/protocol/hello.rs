@@ -58,7 +58,6 @@
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
 use crate::protocol::incarnations::HelloRejection;
-use floe_raft::if_planted;
 use floe_shard::NodeId;
 
 /// The size of a hello.
@@ -275,8 +274,7 @@ impl Hello {
     /// The sender has reached the wrong cluster or the wrong node.
     pub fn check_target(&self, own: &Self) -> Result<(), HelloRejection> {
         let are_origins_known = self.origin != 0 && own.origin != 0;
-        let mut is_other_cluster = are_origins_known && self.origin != own.origin;
-        if_planted!(Bug::OriginNotChecked if is_other_cluster => is_other_cluster = false);
+        let is_other_cluster = are_origins_known && self.origin != own.origin;
         if is_other_cluster {
             let text = format!(
                 "{} of cluster {:032x} reached {} of another cluster, {:032x}: check the address",
@@ -286,7 +284,6 @@ impl Hello {
         }
         let names_target = self.target != NodeId(0);
         if names_target && self.target != own.node {
-            if_planted!(Bug::IdentityByAddress => return Ok(()));
             let text = format!("{} responds at this address instead of {}", own.node, self.target);
             return Err((RefusalCode::WrongTarget, text));
         }

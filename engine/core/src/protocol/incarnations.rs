@@ -147,7 +147,7 @@ impl PeerIncarnations {
         if before.store != store {
             return Err(other_directory_rejection(node));
         }
-        if_planted!(Planted::OlderCopyTaken => return Ok(()));
+        if_planted!(Bug::OlderCopyTaken => return Ok(()));
         let is_other_start = before.start != 0 && peer.start != 0 && before.start != peer.start;
         if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_other_start) {
             return Err(older_copy(RefusalCode::OlderCopy, node));

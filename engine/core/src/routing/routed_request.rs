@@ -21,7 +21,7 @@ use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
 use crate::op::{Op, Reply};
 use bytes::Bytes;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use floe_shard::transaction::decode_mutating_batch;
 use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
 
@@ -124,7 +124,6 @@ impl RoutedRequest {
             }
             (Reply::Unknown(reason), Some(once)) => {
                 once.doubt = Some(reason);
-                if_planted!(Planted::DoubtForgotten => once.doubt = None);
                 if reason == UnknownReason::DeadlinePassed {
                     once.timeout_ns = once.timeout_ns.saturating_mul(2);
                 }

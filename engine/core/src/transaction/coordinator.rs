@@ -42,7 +42,7 @@ use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
 use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
 use crate::routing::port::{Backoff, Port};
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
 use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
 use std::sync::Arc;
@@ -245,12 +245,11 @@ impl Coordinator {
     async fn attempt(
         &self,
         transact: &Transact,
-        mut plan: CommitPlan,
+        plan: CommitPlan,
         options: AttemptOptions,
         deadline: Nanos,
     ) -> Outcome {
         let AttemptOptions { ticket, time_to_live_ms, is_staged } = options;
-        if_planted!(Bug::ClaimTrusted if ticket.is_some() => plan.primary.part.checks.clear());
         debug_assert!(
             time_to_live_ms <= TIME_TO_LIVE_MS_MAX,
             "a part would keep its locks for {time_to_live_ms} ms"

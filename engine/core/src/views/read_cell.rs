@@ -30,8 +30,6 @@
 //! consecutive views of a shard were not read, the next write withdraws the last one. A reader that finds no view sends
 //! its request to the core, and sets a flag that asks for one.
 
-mod planted;
-
 use crate::metrics::ViewReads;
 use crate::op::{Op, Reply};
 use crate::routing::port::DatedRow;
@@ -40,7 +38,7 @@ use crate::views::checks::Checks;
 use crate::views::compactions::Compactions;
 use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
-use floe_raft::{Index, Nanos, Support, Term, if_planted};
+use floe_raft::{Index, Nanos, Support, Term};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::transaction::ViewNote;
@@ -114,8 +112,7 @@ impl Grant {
         let (needed, supports) = current.supports();
         let same_supports =
             needed == self.needed && supports.map(Arc::as_ptr).eq(self.supports.iter().map(Arc::as_ptr));
-        let mut same_lease = self.term == current.term && same_supports;
-        if_planted!(Planted::GrantOutlivesTerm if !same_lease => same_lease = true);
+        let same_lease = self.term == current.term && same_supports;
         same_lease && self.range_epoch == current.readable.range_epoch
     }
 
@@ -268,7 +265,7 @@ impl ReadCells {
             if view.node != self.views.node() {
                 return None;
             }
-            return match self.read_next_page(*shard, view, query, clock()) {
+            return match self.views.read(clock(), view, query) {
                 // Leave a failed read to the core, which knows whether another replica can serve it.
                 Reply::Refused(Refusal::Unavailable { .. }) => None,
                 page => Some(page),
@@ -278,12 +275,6 @@ impl ReadCells {
         let now = clock();
         let answer = open.as_ref()?.read(*range_epoch, query, *consistency, now)?;
         Some(self.views.hold_rest(now, None, answer))
-    }
-
-    /// Reads a later page of a scan from the view that it names.
-    fn read_next_page(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
-        if_planted!(Planted::PageOfCurrentState => return self.read_current(shard, view, query, now));
-        self.views.read(now, view, query)
     }
 
     /// Loads what a shard's core has published, or returns `None` if the core must be asked. The caller must read

@@ -19,7 +19,7 @@ use super::PAGE_BYTES_MAX;
 use super::read_cell::ReadCells;
 use crate::op::{Op, Reply};
 use floe_os::environment::len_limit;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use floe_shard::transaction::Page;
 use floe_shard::{Consistency, QueryResult, Rest, Row};
 
@@ -35,8 +35,7 @@ pub fn serve(cells: &ReadCells, request: &Op, clock: impl FnOnce() -> Nanos) -> 
     let open = cells.load(route.shard, Consistency::Linearizable)?;
     let note = open.note()?;
     let now = clock();
-    let mut consistency = Consistency::Linearizable;
-    if_planted!(Bug::UnlockedReadWithoutLease => consistency = Consistency::ANY_AGE);
+    let consistency = Consistency::Linearizable;
 
     let mut pages = Vec::with_capacity(reads.spans.len());
     let mut age_ns = Nanos::MAX;

@@ -36,7 +36,7 @@ use crate::protocol::control::{ControlError, MetaResult};
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
 use crate::tuning::CoreMemory;
 use bytes::Bytes;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
 use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
 use std::collections::BTreeSet;
@@ -527,9 +527,7 @@ impl Router {
     /// ends with `answer`.
     fn retry_or_finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         let Some(pending) = self.requests.get(id) else { return };
-        let mut is_safe_to_repeat = !pending.op.has_side_effects();
-        if_planted!(Planted::DoubleForward if !is_safe_to_repeat => is_safe_to_repeat = true);
-        if is_safe_to_repeat && pending.origin.is_local() {
+        if !pending.op.has_side_effects() && pending.origin.is_local() {
             self.park(id);
         } else {
             self.finish(id, answer, cx);

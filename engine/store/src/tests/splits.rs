@@ -141,7 +141,7 @@ fn flush_of_split_child_does_not_release_parent_memtable() {
 #[test]
 #[cfg(feature = "planted")]
 fn planted_flush_flag_shared_by_split_halves_loses_rows() {
-    floe_raft::plant(Some(floe_raft::Planted::HalvesShareFlush));
+    floe_raft::Bug::plant(Some(floe_raft::Bug::HalvesShareFlush));
     assert_eq!(parent_rows_after_child_flush(), 0);
 }
 

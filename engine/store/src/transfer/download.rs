@@ -246,7 +246,6 @@ impl Download {
                 content.checksum
             )));
         }
-        if_planted!(Bug::DownloadNotSynced => return part.rename(&self.path_of(content)));
         open.file.sync_all().inspect_err(discard)?;
         part.rename(&self.path_of(content))
     }

@@ -92,6 +92,5 @@ fn write_initial_files(
     list::write_initial_files(dir, &version.list)?;
     if_planted!(Bug::LinksNotSynced => return dir.parent().sync());
     dir.join(TABLES).sync()?;
-    if_planted!(Bug::TreeNameNotSynced => return Ok(()));
     dir.parent().sync()
 }

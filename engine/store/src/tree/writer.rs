@@ -2,7 +2,6 @@
 //! Flushes, compactions and snapshot staging all use it.
 
 use floe_os::vfs::OpenOptions;
-use floe_raft::if_planted;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -70,7 +69,6 @@ impl<'a> TableDraft<'a> {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if_planted!(Bug::TableNotSynced => return Ok(()));
         self.file.file.sync_all()
     }
 
@@ -150,7 +148,6 @@ impl<'a> RunWriter<'a> {
         self.pacer.end_step();
         let has_written_tables = !self.last_key.is_empty();
         if has_written_tables {
-            if_planted!(Bug::TableNameNotSynced => return Ok(self.done));
             let dir = self.tree.folder.path.join(TABLES);
             dir.sync().map_err(|error| StoreError::io(&dir, &error))?;
         }

@@ -20,7 +20,7 @@ impl Recovery {
         }
         let first_later = last.map_or(0, |at| at + 1);
         remaining.extend((first_later..self.scanned.len()).map(|at| (at, FRAMES_AT)));
-        if_planted!(Planted::TornTailIgnored => remaining.clear());
+        if_planted!(Bug::TornTailIgnored => remaining.clear());
         self.phase = RecoveryPhase::LookingAhead(LookAhead { stop, remaining });
     }
 
@@ -129,7 +129,6 @@ impl Recovery {
             }
         }
 
-        if_planted!(Planted::TailNotSettled => self.unproven_frames.clear());
         self.phase = RecoveryPhase::Rewriting(PendingRewrites {
             calls,
             frames: std::mem::take(&mut self.unproven_frames),
@@ -139,7 +138,7 @@ impl Recovery {
 
     /// Checks that the log has no missing segment or base, from the oldest needed segment to its end.
     fn check_complete(&self) -> Result<(), RecoveryError> {
-        if_planted!(Planted::TornTailIgnored => return Ok(()));
+        if_planted!(Bug::TornTailIgnored => return Ok(()));
         let missing = |id| {
             let file = segment_path(&self.dir, id);
             let reason = "the segment is missing, or has no valid header";

@@ -496,9 +496,9 @@ fn planted_ack_before_durable_acknowledges_a_write_in_flight() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
     node.settle();
-    floe_raft::plant(Some(floe_raft::Planted::AckBeforeDurable));
+    floe_raft::Bug::plant(Some(floe_raft::Bug::AckBeforeDurable));
     node.append(append(1, 1, entries(1, 1, 1, b"lost")));
     node.submit();
     assert_eq!(node.wal.durable(), node.wal.barrier(), "acknowledged while the write is in flight");
-    floe_raft::plant(None);
+    floe_raft::Bug::plant(None);
 }

@@ -15,7 +15,6 @@ use crate::allocator::LIGHT_BYTES;
 use crate::bases::snapshot_space;
 use crate::pins::PinMove;
 use crate::record::{Item, TOMBSTONE_BYTES};
-use floe_raft::if_planted;
 use floe_shard::ShardId;
 
 /// Records are rewritten only if their segments are at least this many times as large as the records. The margin is
@@ -32,9 +31,7 @@ impl Wal {
     /// rewrites those records. The segments are freed later, once a durable frame has declared them unnecessary.
     pub(super) fn advance_oldest(&mut self) {
         let Some(current) = &self.current else { return };
-        let mut pinned = self.pins.oldest_of_shards();
-        if_planted!(Planted::FreedTooEarly if pinned.is_some() => pinned = None);
-        let oldest_of_shards = pinned.unwrap_or(current.file.id);
+        let oldest_of_shards = self.pins.oldest_of_shards().unwrap_or(current.file.id);
         let oldest_of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
 
         // Tombstones and promises become pins only once they are durable, so the segments of frames in flight must

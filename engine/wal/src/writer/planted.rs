@@ -6,8 +6,4 @@ impl Wal {
     pub(super) fn last_issued(&self) -> FrameSeq {
         self.in_flight.back().map_or(self.durable, |last| last.seq)
     }
-
-    pub(super) fn last_done(&self) -> FrameSeq {
-        self.in_flight.iter().rfind(|frame| frame.is_written).map_or(self.durable, |frame| frame.seq)
-    }
 }

@@ -11,7 +11,6 @@ use super::step::{
 use crate::archive::Aligned;
 use crate::command::{CommandHead, with_batch};
 use crate::descriptor::KeyRange;
-use floe_raft::if_planted;
 use rkyv::rancor::Failure;
 
 /// A borrowed [`Check`], which refers either to a `Check` or to its archived form.
@@ -133,7 +132,6 @@ impl ArchivedPart {
     /// the keys from `version_min` on.
     pub(super) fn visit(&self, version_min: Option<u64>, mut on_span: impl FnMut(Span<&[u8]>, Access)) {
         for change in self.changes.iter() {
-            if_planted!(Bug::AppendPassesLocks if change.is_append() => continue);
             if let ArchivedChange::Append(append) = change
                 && let Some(version) = version_min
             {

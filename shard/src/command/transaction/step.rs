@@ -23,7 +23,6 @@ use super::span::Span;
 use crate::archive::{SHORT_BYTES, decode_with_magic};
 use crate::command::{CommandHead, Stamp};
 use bytes::Bytes;
-use floe_raft::if_planted;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -113,11 +112,7 @@ impl Cleanup {
             Self::Resolve { id, commits } => (std::slice::from_ref(id), *commits),
             Self::CommitAll(ids) => (ids, true),
             // The outcome of a `Decide` is settled only when its entry is applied.
-            Self::Decide { id, commits, .. } => {
-                if_planted!(Bug::VerdictTakenForNews => return (std::slice::from_ref(id), *commits));
-                (&[], false)
-            }
-            Self::CheckStatus { .. } | Self::Forget(_) => (&[], false),
+            Self::Decide { .. } | Self::CheckStatus { .. } | Self::Forget(_) => (&[], false),
         }
     }
 

@@ -8,7 +8,6 @@ use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
 use floe_core::op::{Envelope, Op, Reply};
 use floe_core::views::held_views::VIEWS_MAX;
-use floe_shard::{PeerBatch, PeerMessage};
 use std::assert_matches;
 use std::io::Write;
 use std::path::Path;

@@ -2,12 +2,11 @@
 
 use crate::clients::remote::{cluster_with, connect_raw};
 use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
-use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
+use floe::{BusyReason, Consistency, Query, ShardId};
 use floe_core::op::{Envelope, Op, Reply};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::Refusal;
-use floe_shard::peer::{PeerBatch, PeerMessage};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;

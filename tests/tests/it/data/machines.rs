@@ -6,13 +6,13 @@ use crate::fixture::{
 use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
-    Answer, Bytes, Client, Consistency, Engine, EngineBuilder, NodeId, ReadError, ScanOptions, ShardId,
-    VALUE_BYTES_MAX, WriteError,
+    Bytes, Client, Consistency, Engine, EngineBuilder, ReadError, ScanOptions, ShardId, VALUE_BYTES_MAX,
+    WriteError,
 };
 use floe_core::op::{Envelope, Op, Reply};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
-use floe_shard::{CommandHead, PeerBatch, PeerMessage, Stamp};
+use floe_shard::{CommandHead, Stamp};
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};

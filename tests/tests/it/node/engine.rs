@@ -12,8 +12,6 @@ use floe::{
 };
 use floe_core::boot_record::BootRecord;
 use floe_core::op::{Envelope, OpClass, Reply};
-use floe_core::protocol::codec::encode;
-use floe_shard::{PeerBatch, PeerMessage};
 use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};

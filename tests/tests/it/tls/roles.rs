@@ -18,7 +18,7 @@ use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use floe_shard::transaction::{Cleanup, TransactionStep};
-use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage, Refusal};
+use floe_shard::{LeaderRequest, MemoryStore, Refusal};
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -238,7 +238,11 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
         let replies = Vec::from_iter(replies.into_iter().map(Envelope::from));
         assert_matches!(
             replies[..],
-            [Envelope::Response { id: 1, reply: Reply::Refused(Refusal::BadCommand { .. }), .. }]
+            [Envelope::Response {
+                id: 1,
+                reply: floe_core::op::Reply::Refused(Refusal::BadCommand { .. }),
+                ..
+            }]
         );
     }
 }

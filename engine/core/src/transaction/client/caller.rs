@@ -17,7 +17,7 @@ use crate::routing::routing_table::Position;
 use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
 use crate::transaction::common::stamped;
-use floe_raft::{Nanos, if_planted};
+use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{BusyReason, CommandError, Descriptor, Refusal, Stamp};
 use std::collections::BTreeMap;
@@ -135,8 +135,7 @@ impl Caller {
             match self.send_with_retries(&Op::Transact(transact.clone(), queue_entry), until).await {
                 Err(doubt @ Reply::Unknown(_)) => {
                     // A batch without writes can safely run twice.
-                    let mut needs_probe = !transact.batch.changes.is_empty();
-                    if_planted!(Bug::SentAgainWithoutProbe if needs_probe => needs_probe = false);
+                    let needs_probe = !transact.batch.changes.is_empty();
                     if needs_probe {
                         let result = self.probe(transact, write.stamp, deadline).await.ok_or(doubt)?;
                         if result.is_written() {

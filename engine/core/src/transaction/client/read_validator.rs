@@ -115,14 +115,11 @@ impl ReadValidator {
         );
         // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
         // each bound.
-        let mut from = responded_at.saturating_sub(age_ns);
-        if_planted!(Bug::AgeFromSend => from = sent_at.saturating_sub(age_ns));
-        let mut until = sent_at;
-        if_planted!(Bug::TrueUntilAnswer => until = responded_at);
+        let from = responded_at.saturating_sub(age_ns);
+        let until = sent_at;
 
         // Every other lock must now be valid beyond the start of this read, including an older one in the same shard.
-        for (other_id, other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
-            if_planted!(Bug::OwnShardNotValidated if other_id.0 == id.0 => continue);
+        for (_, other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
             other.needed_until = other.needed_until.max(from);
         }
 
@@ -139,13 +136,11 @@ impl ReadValidator {
         // leader may have served them in either order, so keep the weaker bounds. A response without a lock proves
         // nothing about other reads, so the same applies to it.
         let follows_others = own.responded_at < sent_at;
-        let mut confirms_others = follows_others && id != UNLOCKED;
-        if_planted!(Bug::UnlockedReadConfirmsEarlier if id == UNLOCKED => confirms_others = follows_others);
+        let confirms_others = follows_others && id != UNLOCKED;
         if found.is_err() || confirms_others {
             own.valid_until = until;
             own.needed_until = self.valid_from;
         } else {
-            if_planted!(Bug::LateUnlockedReadExtended if id == UNLOCKED => until = until.max(own.valid_until));
             own.valid_until = own.valid_until.min(until);
             own.needed_until = self.valid_from.max(from);
         }

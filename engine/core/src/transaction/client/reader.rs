@@ -522,7 +522,6 @@ impl Reader {
             |(route, lock)| port.send_to_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
         // No leader can confirm the reads from views, so they are repeated like those whose lock is gone.
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
-        if_planted!(Bug::UnlockedReadValidated if !lost.is_empty() => lost.clear());
         let in_flight = Vec::from_iter(locks.into_iter().map(|id| (id, send_validate(id))));
         for (id, sent) in in_flight {
             match port.resend_while_full(sent, deadline, || send_validate(id)).await.into_leader_reply() {

@@ -101,9 +101,7 @@ impl Caller {
                     cache.keep(&views, too_old_at, now);
                     return Ok(views);
                 }
-                let mut joins_in_flight = state.in_flight.as_ref().is_some_and(|(at, _)| is_young(*at));
-                if_planted!(Bug::JoinsRequestInFlight if state.in_flight.is_some() && !joins_in_flight =>
-                    joins_in_flight = true);
+                let joins_in_flight = state.in_flight.as_ref().is_some_and(|(at, _)| is_young(*at));
                 if joins_in_flight && let Some((_, request)) = &mut state.in_flight {
                     request.max_age_ns = request.max_age_ns.max(max_age_ns);
                     (request.response.clone(), false)

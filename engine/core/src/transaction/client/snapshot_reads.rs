@@ -28,8 +28,6 @@ impl Transaction {
             let spans = keys.iter().cloned().map(Span::Key);
             let outside = Vec::from_iter(spans.filter(|span| views.leading_part(span, false).is_none()));
             if !outside.is_empty() {
-                if_planted!(Bug::OutsideKeysReadAtLeaders =>
-                    return self.shared.reader.get_many(keys, ReadMode::Unchecked, deadline).await);
                 return Err(self.on_outside(outside, false));
             }
         }
@@ -69,8 +67,6 @@ impl Transaction {
         if self.shared.kind != TransactionKind::ReadWrite || self.mode == ReadMode::Unchecked {
             return;
         }
-        if_planted!(Bug::EmptySnapshotReadNotValidated if page.rows.is_empty() => return);
-        if_planted!(Bug::SnapshotScanNotValidated if matches!(page.covered, Span::Range(..)) => return);
         self.shared.reader.add_snapshot_page(page);
     }
 

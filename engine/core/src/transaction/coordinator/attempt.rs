@@ -156,7 +156,6 @@ impl Attempt<'_> {
             if is_in_doubt || result == Ok(Reply::Done) {
                 prepared.extend(span);
             }
-            if_planted!(Bug::DoubtTakenForYes if is_in_doubt => continue);
             // `Commit` will not be sent after any failure, so even a doubt means that the attempt has failed.
             self.add_result(&mut combined, result);
         }
@@ -199,7 +198,6 @@ impl Attempt<'_> {
                 failure
             }
             StagingResult::InDoubt { doubt, is_from_primary } => {
-                if_planted!(Bug::DoubtAbortsAll => return self.abort_for_retry(staged));
                 // All parts may be staged, in which case a recovery would commit them. They may be aborted only once
                 // the primary has decided so. If the primary itself is silent, the caller does not wait for that.
                 if !is_from_primary && Box::pin(self.abort_in_primary()).await {

@@ -138,8 +138,7 @@ impl Resolver {
             for (mut route, id, key) in records {
                 if_planted!(Bug::ForgetFollowsKey => route = this.route_of(&key));
                 // The record must outlive all parts, because a part that finds no record is aborted.
-                let mut is_resolved = !unresolved.contains(&id);
-                if_planted!(Bug::RecordForgottenEarly if !is_resolved => is_resolved = true);
+                let is_resolved = !unresolved.contains(&id);
                 if is_resolved {
                     finished.push((route, id));
                 }
@@ -157,9 +156,7 @@ impl Resolver {
         timeout_ns: Nanos,
     ) {
         let now = self.port.now();
-        let mut status = self.check_status(id, primary, now + timeout_ns).await;
-        if_planted!(Bug::StagedTakenForCommit if status == Some(TransactionStatus::Staged)
-            => status = Some(TransactionStatus::Committed));
+        let status = self.check_status(id, primary, now + timeout_ns).await;
         let commits = match status {
             Some(TransactionStatus::Committed) => true,
             Some(TransactionStatus::Aborted) => false,
@@ -181,11 +178,10 @@ impl Resolver {
         let mut witnesses = Vec::from_iter(spans.iter().map(|span| witness_of(span, &primary)));
         witnesses.retain(|witness| *witness != primary);
         if_planted!(Bug::AsksEveryHalf => self.add_witness_per_shard(&mut witnesses, id, &primary, &spans));
-        let mut statuses = self.check_witnesses(id, &witnesses, deadline).await;
+        let statuses = self.check_witnesses(id, &witnesses, deadline).await;
 
         // One missing part is enough to abort, but a commit needs a response from every witness.
         let commits = !statuses.contains(&Some(TransactionStatus::Aborted));
-        if_planted!(Bug::SilentWitnessCounted => statuses.retain(Option::is_some));
         if commits && let Some(silent) = statuses.iter().position(Option::is_none) {
             let shard_of = |key| self.route_of(key).shard;
             self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[silent]));
@@ -194,7 +190,6 @@ impl Resolver {
 
         // The coordinator may be aborting the transaction right now, so only the winner in the primary's log may
         // resolve the other parts.
-        if_planted!(Bug::RecoveryResolvesAll => return self.commit_or_abort(id, primary, spans, commits));
         if self.decide(id, &primary, commits, deadline + timeout_ns).await == Decision::Settled {
             self.commit_or_abort(id, primary, spans, commits);
         }

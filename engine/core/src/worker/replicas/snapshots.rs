@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use floe_os::throttled;
-use floe_raft::{ReplicaId, if_planted};
+use floe_raft::ReplicaId;
 use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
 use floe_shard::state_machine::Job;
 use floe_shard::{MultiRaft, ShardId};
@@ -131,8 +131,6 @@ impl Snapshots {
                     );
                 }
                 (SnapshotStep::Save, Ok(DiskDone::Saved(len))) => {
-                    if_planted!(Planted::DumpNameNotSynced =>
-                        return multi.dump_saved(shard, replica, generation, Ok(len)));
                     let file = SavedFile { shard, replica, generation, len };
                     // A sync that has already begun may miss the new name.
                     match &mut self.next_sync {

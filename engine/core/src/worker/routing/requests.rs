@@ -147,7 +147,7 @@ impl Requests {
         let (generation, slot) = &mut self.slots[at as usize];
 
         *generation = generation.wrapping_add(1);
-        if_planted!(Planted::RequestNumberReused => *generation -= 1);
+        if_planted!(Bug::RequestNumberReused => *generation -= 1);
         self.free.push(at);
         let pending = slot.take()?;
         self.polls -= usize::from(pending.op.is_long_poll());

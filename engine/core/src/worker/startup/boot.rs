@@ -225,7 +225,7 @@ impl Boot {
         let sets = vec![StreamSet { first: 1, cores }];
         // A single founder has no other node to ask, so it bootstraps the cluster immediately.
         let mut bootstraps_now = founding.members.len() == 1;
-        if_planted!(Planted::FoundedBeside if !bootstraps_now => bootstraps_now = true);
+        if_planted!(Bug::FoundedBeside if !bootstraps_now => bootstraps_now = true);
         let stage = if !founding.members.contains(&node) {
             BootstrapStage::Joined
         } else if bootstraps_now {

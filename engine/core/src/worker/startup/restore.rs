@@ -15,7 +15,7 @@ use crate::worker::WorkerConfig;
 use crate::worker::replicas::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::replicas::snapshots::snapshot_path;
 use bytes::Bytes;
-use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, if_planted};
+use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos};
 use floe_shard::ShardState;
 use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
 use floe_wal::{Record, Wal, WalConfig, WalSettings};
@@ -174,8 +174,7 @@ fn restore_state(
         None => RestoreError::Lost(error.to_string()),
     })?;
 
-    let mut newer = machine.newer();
-    if_planted!(Planted::FilesAheadReplayed if newer.is_some() => newer = None);
+    let newer = machine.newer();
     let found = newer.as_ref().unwrap_or(&head);
     if let Some(flushed) = machine.newer_results()
         && found.mark != head.mark

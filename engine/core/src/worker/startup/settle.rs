@@ -50,7 +50,7 @@ impl Settling {
     /// Waits for all cores of the node.
     pub fn new(record: Arc<BootRecord>) -> Self {
         let mut waiting_for = usize::from(record.current().cores);
-        if_planted!(Planted::SettledEarly => waiting_for = 1);
+        if_planted!(Bug::SettledEarly => waiting_for = 1);
         Self {
             record,
             waiting_for,
@@ -62,7 +62,7 @@ impl Settling {
 
     /// Records that one more core has settled. After the last one, rewrites the boot record if necessary.
     pub fn core_settled(&mut self, calls: &mut DiskCalls) {
-        if_planted!(Planted::SettledEarly if self.waiting_for == 0 => return);
+        if_planted!(Bug::SettledEarly if self.waiting_for == 0 => return);
         assert!(self.waiting_for > 0, "a core settles once per start");
         self.waiting_for -= 1;
         if self.waiting_for > 0 {

@@ -178,7 +178,7 @@ impl Start {
                 let recency = |state: &ShardState| (state.replica, state.home_epoch);
                 let newer = best.get(&shard).is_none_or(|found| {
                     if_planted!(
-                        Planted::HomeEpochIgnored if stream != self.own_stream
+                        Bug::HomeEpochIgnored if stream != self.own_stream
                             => return state.replica > found.state.replica
                     );
                     recency(state) > recency(&found.state)
@@ -204,7 +204,7 @@ impl Start {
         for recovered in self.recovered.values() {
             let of_states = recovered.shards.iter().map(|(&shard, state)| (shard, state.lowest_replica));
             let mut tombstones = recovered.tombstones.iter();
-            if_planted!(Planted::TombstoneIgnored if tombstones.len() > 0 => tombstones = Default::default());
+            if_planted!(Bug::TombstoneIgnored if tombstones.len() > 0 => tombstones = Default::default());
             let of_tombstones = tombstones.map(|(&shard, &lowest)| (shard, lowest));
             for (shard, lowest) in of_states.chain(of_tombstones) {
                 if shard.core(self.cores) == self.core {
@@ -276,7 +276,6 @@ impl Start {
                     self.read(at, len, 1, calls);
                 }
                 None => {
-                    if_planted!(Planted::StrayDumpsKept => continue);
                     if self.is_own_snapshot(entry) {
                         let path = format!("{SNAPSHOT_DIR}/{}", entry.name).into();
                         self.issue(StartOp::RemoveUnused, DiskCall::Remove { path }, calls);
@@ -312,7 +311,7 @@ impl Start {
             all.replayed = (frames + recovered.frames, bytes + recovered.bytes, torn + recovered.torn_bytes);
         }
         let mut older = self.recovered.values();
-        if_planted!(Planted::OldStreamPromiseForgotten if older.len() > 0 => older = Default::default());
+        if_planted!(Bug::OldStreamPromiseForgotten if older.len() > 0 => older = Default::default());
         all.promise_ns = older.chain(&all.own).map(|recovered| recovered.promise_ns).max().unwrap_or(0);
         all
     }

@@ -6,10 +6,9 @@
 use crate::Options;
 use crate::overrides::Overrides;
 use crate::runs::{RunResult, run_all};
-use floe_raft::Planted;
+use floe_raft::Hunt;
 use floe_sim::plan::Bug;
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::Instant;
@@ -17,75 +16,6 @@ use std::time::Instant;
 /// The properties that fail when a run or the linearizability checker makes no progress. They do not count as a
 /// find.
 const PROGRESS_PROPERTIES: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
-
-/// Bugs that only a changing cluster can show.
-const ELASTIC: &[Bug] = &[
-    Bug::Released(Planted::LearnerVotesUnfed),
-    Bug::Released(Planted::MoveWithoutEpoch),
-    Bug::Released(Planted::MetaBornTwice),
-    Bug::Released(Planted::MetaTombstoneIgnored),
-    Bug::Released(Planted::JoinedTwice),
-    Bug::LearnerLeftBehind,
-    Bug::SharedLinkStaysSlow,
-    Bug::IdentityByAddress,
-    Bug::OriginNotChecked,
-    Bug::ForeignRegistryTaken,
-];
-
-/// Bugs that only splits or exactly-once writes can show.
-const SPLITS: &[Bug] = &[
-    Bug::Released(Planted::DumpBeforeSplitEnds),
-    Bug::Released(Planted::DumpSkipsSplit),
-    Bug::Released(Planted::HalfIgnoresTombstone),
-    Bug::Released(Planted::HalfReplacesReplica),
-    Bug::Released(Planted::SplitKeepsEpoch),
-    Bug::Released(Planted::EpochCheckedOnEntry),
-    Bug::Released(Planted::VersionsBeginAnew),
-    Bug::Released(Planted::ResultsNotInherited),
-    Bug::Released(Planted::ResultsNotDumped),
-    Bug::Released(Planted::HorizonStays),
-    Bug::Released(Planted::RefusalNoted),
-    Bug::Released(Planted::DoubtForgotten),
-    Bug::SumNotRepeated,
-    Bug::FirstChildForgotten,
-    Bug::LostVoterCreated,
-];
-
-/// Bugs that `--support` finds much sooner.
-const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
-/// Bugs that `--low-space` finds much sooner.
-const LOW_SPACE: &[Bug] = &[Bug::FailedRenameFollowed];
-/// Bugs that need `--transactions`.
-const TRANSACTIONS: &[Bug] = &[
-    Bug::FollowerIgnoresLocks,
-    Bug::AgeOutlastsSnapshot,
-    Bug::UnlockedReadWithoutLease,
-    Bug::OnlyLeaderRecords,
-    Bug::MarkStampedEarly,
-    Bug::LargestBufferEvicted,
-    Bug::IdlePollNotTold,
-    Bug::CheckpointNotSynced,
-];
-/// Bugs that need `--merges`.
-const MERGES: &[Bug] = &[
-    Bug::FrozenShardRead,
-    Bug::VersionsNotRaised,
-    Bug::ShownBeforeApplied,
-    Bug::LostNodesNotBarred,
-    Bug::VersionsReused,
-    Bug::PlanNotAwaited,
-    Bug::LostNodeServesOn,
-    Bug::LongestLogChosen,
-];
-/// The bugs of transactions, merges, watches and expiry. The explorer hunts those that are in no other list.
-const PROTOCOLS: [RangeInclusive<Bug>; 2] = [
-    Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard,
-    Bug::UndecidedPartRead..=Bug::EmptySnapshotReadNotValidated,
-];
-/// Bugs that need the real store or its faults. The others are hunted with its model, which is faster.
-const STORE: RangeInclusive<Bug> = Bug::TableNotSynced..=Bug::LostWalTakenForNew;
-/// Bugs that need `--combined`.
-const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
 /// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
 /// caught it. Fails if any bug is not found.
@@ -123,21 +53,21 @@ pub fn run_planted(options: &Options) -> ExitCode {
 /// Returns the mode in which a bug is hunted. Like a real cluster, a simulated one has a meta shard and takes the
 /// shortcuts.
 fn overrides_for(bug: Bug, options: &Options) -> Overrides {
-    let needs_cluster = TRANSACTIONS.contains(&bug) || MERGES.contains(&bug);
-    if options.overrides.explore || !needs_cluster && PROTOCOLS.iter().any(|bugs| bugs.contains(&bug)) {
+    let hunt = bug.hunt();
+    if options.overrides.explore || hunt == Hunt::Explorer {
         return Overrides { bug: Some(bug), explore: true, ..Overrides::default() };
     }
     Overrides {
         bug: Some(bug),
-        elastic: ELASTIC.contains(&bug),
-        splits: SPLITS.contains(&bug),
-        transactions: TRANSACTIONS.contains(&bug),
-        merges: MERGES.contains(&bug),
-        combined: COMBINED.contains(&bug),
-        support: SUPPORT.contains(&bug),
-        low_space: LOW_SPACE.contains(&bug),
+        elastic: hunt == Hunt::Elastic,
+        splits: hunt == Hunt::Splits,
+        transactions: hunt == Hunt::Transactions,
+        merges: hunt == Hunt::Merges,
+        combined: hunt == Hunt::Combined,
+        support: hunt == Hunt::Support,
+        low_space: hunt == Hunt::LowSpace,
         shipped: Some(true),
-        store: Some(STORE.contains(&bug)),
+        store: Some(matches!(hunt, Hunt::Store | Hunt::LowSpace)),
         ..options.overrides.clone()
     }
 }
