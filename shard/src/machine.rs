@@ -3,7 +3,7 @@
 //! - `state_machine` defines [`StateMachine`] and the things that it returns: [`Dump`], [`Stage`], [`Job`] and
 //!   [`View`].
 //! - `internals` defines [`StoreInternals`], which only the built-in stores implement.
-//! - `state_view` pairs a view with its key range, for readers.
+//! - `job` runs other work as a job, and `kinds` names the built-in machines.
 //! - `memory_store` and `memory_view` are the built-in in-memory store and its read path.
 //! - `row_tree` and `stored_key` are its ordered map and key type, which the durable store's memtables use as well.
 //! - `row_memory` limits the rows of a node's memory stores.
@@ -20,6 +20,8 @@
 mod export;
 mod fetched;
 mod internals;
+pub(crate) mod job;
+pub mod kinds;
 mod maintenance;
 mod memory_store;
 mod memory_view;
@@ -27,13 +29,14 @@ mod planted;
 mod row_memory;
 mod row_tree;
 pub mod state_machine;
-mod state_view;
 mod stored_key;
 
 #[cfg(test)]
 mod tests;
 
-pub use export::{Export, FilePosition};
+pub use crate::message::peer::FilePosition;
+pub use crate::message::view::StateView;
+pub use export::Export;
 pub use fetched::Fetched;
 pub use internals::StoreInternals;
 pub use maintenance::{Compacting, Estimate};
@@ -45,5 +48,4 @@ pub use state_machine::{
     BadPayload, CommandResult, Dump, DumpHead, Job, JobDone, Pressure, QueryResult, Rows, Stage,
     StateMachine, View,
 };
-pub use state_view::StateView;
 pub use stored_key::StoredKey;

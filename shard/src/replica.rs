@@ -30,6 +30,7 @@ mod reads;
 mod reports;
 mod requests;
 mod state;
+pub(crate) mod table;
 mod transactions;
 mod wal_snapshot;
 mod work;

@@ -1,14 +1,14 @@
 //! Drives a [`MultiRaft`] without a WAL or a network, for the tests of this crate and of the engine.
 
-use crate::ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 use crate::machine::Job;
-use crate::multi_raft::MultiRaft;
-use crate::output::{DumpRead, DumpRemove, DumpSave, Event, Output, PersistToken, RefusedMessage};
-use crate::peer::{PeerBatch, PeerMessage};
-use crate::query::Query;
-use crate::record::Record;
-use crate::request::{Answer, Consistency, MemberChange, RequestId};
-use crate::sink::Sink;
+use crate::message::ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
+use crate::message::peer::{PeerBatch, PeerMessage};
+use crate::message::query::Query;
+use crate::message::record::Record;
+use crate::message::request::{Answer, Consistency, MemberChange, RequestId};
+use crate::multi_raft::facade::MultiRaft;
+use crate::state::output::{DumpRead, DumpRemove, DumpSave, Event, Output, PersistToken, RefusedMessage};
+use crate::state::sink::Sink;
 use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Sends the requests of a shard merge between the two leaders. `shard/src/merge.rs` describes the
+//! Sends the requests of a shard merge between the two leaders. `shard/src/state/merge.rs` describes the
 //! protocol.
 //!
 //! Both functions run as background tasks and make one short attempt. They do not need to retry, because the

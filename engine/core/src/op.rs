@@ -16,8 +16,8 @@ pub use transaction::{
 use crate::placement::MetaRequest;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::changes::{ChangesRequest, WaitPolicy};
 use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
+use floe_shard::watch::{ChangesRequest, WaitPolicy};
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
     QueryResult, Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,

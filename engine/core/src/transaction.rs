@@ -1,5 +1,5 @@
 //! The client side and the coordinator side of transactions, cross-shard batches and cross-shard snapshots.
-//! `shard/src/transaction.rs` describes the commit protocol and the shards' side of it.
+//! `shard/src/state/transaction.rs` describes the commit protocol and the shards' side of it.
 //!
 //! Transactions use optimistic concurrency control. The client reads from shard leaders, buffers its writes, and
 //! sends one batch whose conditions are its reads. The node that receives the batch coordinates its commit.

@@ -1,7 +1,7 @@
 //! The settings of one core. The driver passes them to the core in `Input::Tune`.
 
 use floe_raft::Nanos;
-use floe_shard::changes::WatchLimits;
+use floe_shard::watch::WatchLimits;
 use floe_shard::{BatchLimits, MemoryLimits, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 
@@ -66,7 +66,7 @@ impl Default for CoreMemory {
 /// Optimizations that are not settings. Nodes use the defaults, and the simulator varies them.
 #[derive(Clone, Copy, Debug)]
 pub struct Shortcuts {
-    /// Whether steady replicas take the fast path (`shard/src/multi_raft/steady.rs`).
+    /// Whether steady replicas take the fast path (`shard/src/multi_raft/facade/steady.rs`).
     pub fast_path: bool,
     /// A shard's view is withdrawn after this many consecutive publications that nobody has read.
     pub unread_views_max: u8,
@@ -80,7 +80,7 @@ pub struct Shortcuts {
     pub wal_snapshot_bytes_max: usize,
     /// Caps a core's share of the log that a restart may replay (`worker/admission/replay_budget.rs`).
     pub replay_bytes_max: u64,
-    /// Whether transactions may read decided parts and published views (`shard/src/multi_raft/transactions.rs`).
+    /// Whether transactions may read decided parts and published views (`shard/src/multi_raft/facade/transactions.rs`).
     pub transactions: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The consumer's side of a watch (a change feed). `shard/src/changes.rs` has the shard's side.
+//! The consumer's side of a watch (a change feed). `shard/src/state/watch.rs` has the shard's side.
 //!
 //! The consumer pulls its events through a [`Port`](crate::routing::port::Port) and keeps its own position, so
 //! nodes store nothing for it except its parked polls. It first loads the range page by page. Each page comes with

@@ -5,16 +5,8 @@
 
 use std::io::{self, Write};
 
+use crate::message::peer::FilePosition;
 use bytes::Bytes;
-
-/// A position in one of a manifest's files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FilePosition {
-    /// The file's position in the manifest.
-    pub file: usize,
-    /// The offset in the file.
-    pub offset: u64,
-}
 
 /// A state in the form of files. The files remain readable until this value is dropped.
 pub trait Export: Send + Sync {

@@ -8,8 +8,8 @@
 //! one row, however many it names.
 
 use super::state_machine::{CommandResult, Job, JobDone, View};
-use crate::command::{Batch, RowPart, Sums, Verdict, with_batch};
-use crate::query::Versioned;
+use crate::message::command::{Batch, RowPart, Sums, Verdict, with_batch};
+use crate::message::query::Versioned;
 use bytes::Bytes;
 use floe_raft::Mark;
 use std::sync::{Arc, OnceLock};

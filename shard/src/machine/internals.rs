@@ -8,8 +8,8 @@
 //! itself from `internals_mut`.
 
 use super::{Compacting, Estimate, Export, Job};
-use crate::descriptor::KeyRange;
-use crate::query::Versioned;
+use crate::message::descriptor::KeyRange;
+use crate::message::query::Versioned;
 use floe_raft::Index;
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ pub trait StoreInternals {
     }
 
     /// Returns a job that checks that the rows which a command depends on are readable, or `None` if they are known to
-    /// be. `command` includes its head; [`with_keys_read`](crate::transaction::with_keys_read) finds the keys.
+    /// be. `command` includes its head; [`with_keys_read`](crate::state::transaction::with_keys_read) finds the keys.
     fn preread(&self, _command: &[u8]) -> Option<Job> {
         None
     }

@@ -22,13 +22,13 @@ use super::row_tree::{RowTree, Slot};
 use super::state_machine::{BadPayload, CommandResult, Dump, QueryResult, Rows, StateMachine, View};
 use super::stored_key::StoredKey;
 use super::{Estimate, StoreInternals};
-use crate::command::{
+use crate::message::command::{
     Batch, CommandView, ConditionView, EffectView, Sums, as_plain, check_limits, with_batch, with_command,
 };
-use crate::cursor::Cursor;
-use crate::descriptor::KeyRange;
-use crate::ids::ShardId;
-use crate::query::{Query, Versioned};
+use crate::message::cursor::Cursor;
+use crate::message::descriptor::KeyRange;
+use crate::message::ids::ShardId;
+use crate::message::query::{Query, Versioned};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
 use floe_raft::{Mark, if_planted, mix};
@@ -379,8 +379,8 @@ fn row_hash(key: &[u8], version: u64, value: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{COMMAND_HEAD_BYTES, WriteBatch, encode};
-    use crate::query::Versioned;
+    use crate::message::command::{COMMAND_HEAD_BYTES, WriteBatch, encode};
+    use crate::message::query::Versioned;
 
     fn apply(store: &mut MemoryStore, index: u64, batch: &WriteBatch) -> CommandResult {
         let command = encode(batch, 1).unwrap();

@@ -4,8 +4,8 @@
 use super::row_tree::{RowTree, Slot};
 use super::state_machine::{QueryResult, View};
 use super::stored_key::StoredKey;
-use crate::descriptor::KeyRange;
-use crate::query::{Query, Row, Versioned};
+use crate::message::descriptor::KeyRange;
+use crate::message::query::{Query, Row, Versioned};
 use floe_raft::if_planted;
 
 /// The rows of a memory store at one moment.

@@ -1,9 +1,9 @@
 //! Checks that a batch of n items takes O(n log n) key comparisons, and reads no more values than it needs.
 
 use super::*;
-use crate::command::{COMMAND_HEAD_BYTES, WriteBatch, encode, with_batch};
-use crate::descriptor::KeyRange;
-use crate::query::{Query, Versioned};
+use crate::message::command::{COMMAND_HEAD_BYTES, WriteBatch, encode, with_batch};
+use crate::message::descriptor::KeyRange;
+use crate::message::query::{Query, Versioned};
 use bytes::Bytes;
 use floe_raft::Mark;
 use std::cell::Cell;

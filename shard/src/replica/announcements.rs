@@ -1,12 +1,12 @@
 //! How a replica sends its descriptor to members that may lack a replica, and to those that were removed.
-//! `placement.rs` handles these messages.
+//! `multi_raft/placement.rs` handles these messages.
 
 use super::state::Replica;
-use crate::descriptor::{ReplicaPlace, ReplicaRole};
-use crate::ids::CoreAddr;
-use crate::outbox::TurnOutbox;
-use crate::peer::PeerMessage;
-use crate::peer_cores::Peers;
+use crate::message::descriptor::{ReplicaPlace, ReplicaRole};
+use crate::message::ids::CoreAddr;
+use crate::message::peer::PeerMessage;
+use crate::state::outbox::TurnOutbox;
+use crate::state::peer_cores::Peers;
 use floe_raft::ReplicaId;
 
 impl Replica {

@@ -8,16 +8,19 @@
 //! ```
 
 use super::state::Replica;
-use crate::changes::{ChangeBuffer, ParkedPolls};
-use crate::check::CHECK_VERSION;
-use crate::command::transaction::{Span, Token};
-use crate::descriptor::KeyRange;
-use crate::job::job;
-use crate::leader_request::{ChangesFound, ChangesRequest, LeaderReply, PIECES_MAX, Page, WaitPolicy};
-use crate::outbox::{TurnOutbox, Waiter};
-use crate::query::Query;
-use crate::request::{Refusal, RequestId};
-use crate::system_state::SystemState;
+use crate::machine::job::job;
+use crate::message::check::CHECK_VERSION;
+use crate::message::command::transaction::{Span, Token};
+use crate::message::descriptor::KeyRange;
+use crate::message::leader_request::{
+    ChangesFound, ChangesRequest, LeaderReply, PIECES_MAX, Page, WaitPolicy,
+};
+use crate::message::query::Query;
+use crate::message::request::{Refusal, RequestId};
+use crate::state::outbox::{TurnOutbox, Waiter};
+use crate::state::parked_polls::ParkedPolls;
+use crate::state::system_state::SystemState;
+use crate::state::watch::ChangeBuffer;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Nanos, if_planted};
 

@@ -1,10 +1,10 @@
 //! What follows from a replica's `Impairment`, or from that of its members, for the requests that it accepts.
-//! `repair.rs` describes the repair.
+//! `multi_raft/repair.rs` describes the repair.
 
 use super::state::Replica;
 use super::work::ApplyWait;
-use crate::impairment::Severity;
-use crate::request::Refusal;
+use crate::message::request::Refusal;
+use crate::state::repair::Severity;
 use floe_raft::{Body, Change, EntryKind, Membership, ReplicaId};
 use std::collections::BTreeSet;
 

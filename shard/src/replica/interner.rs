@@ -4,8 +4,8 @@
 //! part of the memory of an idle replica. Interning never changes a value, so it has no effect on behaviour.
 
 use super::state::Replica;
-use crate::descriptor::ReplicaPlace;
-use crate::ids::CoreAddr;
+use crate::message::descriptor::ReplicaPlace;
+use crate::message::ids::CoreAddr;
 use floe_raft::{Membership, ReplicaId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! Dispatches a [`LeaderRequest`] to the feature that serves it.
 
 use super::state::Replica;
-use crate::descriptor::KeyRange;
-use crate::job::job;
-use crate::leader_request::{LeaderReply, LeaderRequest};
-use crate::outbox::{TurnOutbox, Waiter};
-use crate::ownership::{OWNERSHIP_VERSION, OwnershipEntry};
-use crate::request::{Refusal, RequestId};
+use crate::machine::job::job;
+use crate::message::descriptor::KeyRange;
+use crate::message::leader_request::{LeaderReply, LeaderRequest};
+use crate::message::ownership::{OWNERSHIP_VERSION, OwnershipEntry};
+use crate::message::request::{Refusal, RequestId};
+use crate::state::outbox::{TurnOutbox, Waiter};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos};
 

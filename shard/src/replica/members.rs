@@ -30,11 +30,11 @@
 //! change destroys it only through a descriptor that has been applied and does not list it.
 
 use super::state::Replica;
-use crate::activity::ActivityKind;
-use crate::descriptor::ReplicaRole;
-use crate::ids::NodeId;
-use crate::outbox::TurnOutbox;
-use crate::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Refusal, RequestId, Seat};
+use crate::message::activity::ActivityKind;
+use crate::message::descriptor::ReplicaRole;
+use crate::message::ids::NodeId;
+use crate::message::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Refusal, RequestId, Seat};
+use crate::state::outbox::TurnOutbox;
 use floe_raft::{Change, Entry, Mark, Membership, MembershipChange, Nanos, Refused, ReplicaId, if_planted};
 
 /// The log of a new shard begins after this mark. The initial members hold the empty state at this mark, whereas a
@@ -235,7 +235,7 @@ impl Replica {
     /// - There are learners, which get no vote requests but may be the only members left.
     /// - A change in its log, which may never be committed, decides who gets the requests.
     ///
-    /// After a split, the other members may also have to be told that the shard exists (see `split/child.rs`).
+    /// After a split, the other members may also have to be told that the shard exists (see `multi_raft/split/child.rs`).
     pub(crate) fn may_have_missed_removal(&self) -> bool {
         let membership = self.raft.membership();
         let campaign_reaches_all = membership.is_voter(self.id)

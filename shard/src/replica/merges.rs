@@ -1,12 +1,12 @@
-//! How a leader serves a [`MergeRequest`], and proposes the entries of a merge. `merge.rs` describes the protocol.
+//! How a leader serves a [`MergeRequest`], and proposes the entries of a merge. `state/merge.rs` describes the protocol.
 
 use super::state::Replica;
-use crate::leader_request::LeaderReply;
-use crate::merge::{FreezeRequest, RETRY_LATER, may_absorb};
-use crate::outbox::TurnOutbox;
-use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry, Service};
-use crate::request::{Answer, Refusal, RequestId};
-use crate::snapshot_file::open_dump;
+use crate::message::leader_request::LeaderReply;
+use crate::message::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry, Service};
+use crate::message::request::{Answer, Refusal, RequestId};
+use crate::state::merge::{FreezeRequest, RETRY_LATER, may_absorb};
+use crate::state::outbox::TurnOutbox;
+use crate::state::snapshot_file::open_dump;
 use floe_raft::{EntryKind, Nanos};
 
 impl Replica {

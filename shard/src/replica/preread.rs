@@ -9,10 +9,10 @@
 //! it, which keeps writes in order. Rows in memory or in the page cache need no job.
 
 use super::state::Replica;
-use crate::command::transaction::STEP_VERSION;
-use crate::command::{CommandHead, as_plain};
-use crate::outbox::{TurnOutbox, Waiter};
-use crate::request::{Answer, Refusal, RequestId};
+use crate::message::command::transaction::STEP_VERSION;
+use crate::message::command::{CommandHead, as_plain};
+use crate::message::request::{Answer, Refusal, RequestId};
+use crate::state::outbox::{TurnOutbox, Waiter};
 use floe_raft::Nanos;
 
 impl Replica {

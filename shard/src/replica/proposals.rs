@@ -14,7 +14,7 @@
 //! For example, a leader proposes entries 10 and 11 in term 3, and is deposed. If it then applies entry 10 with
 //! term 4, both proposals have definitely failed, and their callers can safely retry.
 
-use crate::request::RequestId;
+use crate::message::request::RequestId;
 use floe_raft::{Index, Mark, Part, ShortQueue, Term};
 
 /// The outcome of a proposal.

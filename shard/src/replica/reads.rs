@@ -8,7 +8,7 @@
 //! A read never joins a round that has already started, because that round's index might miss a write that
 //! completed before the read began.
 
-use crate::pending_read::PendingRead;
+use crate::state::pending_read::PendingRead;
 use floe_raft::{Index, Nanos, Raft};
 use std::collections::VecDeque;
 

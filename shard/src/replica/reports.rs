@@ -1,9 +1,9 @@
 //! Builds what a replica reports about itself: its status, and its state at the entry of a consistency check.
 
 use super::state::Replica;
-use crate::check::{CheckedState, check_id};
-use crate::descriptor::ReplicaRole;
-use crate::status::{Glance, Readable, ShardStatus};
+use crate::message::check::{CheckedState, check_id};
+use crate::message::descriptor::ReplicaRole;
+use crate::message::status::{Glance, Readable, ShardStatus};
 use floe_raft::{Config, Entry, LATE_MAX, Nanos};
 use std::sync::Arc;
 

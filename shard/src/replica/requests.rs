@@ -4,24 +4,26 @@
 //! turn, or a merge is about to freeze the shard. Held commands form a FIFO queue, and new commands go behind them,
 //! so that writes keep their order.
 //!
-//! `multi_raft/submit.rs` calls this code when a request arrives, and `multi_raft/turn.rs` when entries are
+//! `multi_raft/facade/submit.rs` calls this code when a request arrives, and `multi_raft/facade/turn.rs` when entries are
 //! applied.
 
 use super::proposals::ProposalOutcome;
 use super::reads::RoundStatus;
 use super::state::{LACKS_SESSIONS, Replica};
-use crate::command::CommandHead;
-use crate::command::transaction::{STEP_VERSION, TransactionStep};
-use crate::config::ShardConfig;
-use crate::ids::{NodeId, ShardId};
 use crate::machine::{BadPayload, QueryResult, StateView};
-use crate::outbox::{DeferredRead, TurnOutbox, Waiter};
-use crate::output::Output;
-use crate::ownership::Service;
-use crate::pending_read::{PendingRead, ReadKind};
-use crate::replica_context::ApplyOutcome;
-use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
-use crate::transaction::Participant;
+use crate::message::command::CommandHead;
+use crate::message::command::transaction::{STEP_VERSION, TransactionStep};
+use crate::message::config::ShardConfig;
+use crate::message::ids::{NodeId, ShardId};
+use crate::message::ownership::Service;
+use crate::message::request::{
+    Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned,
+};
+use crate::state::context::ApplyOutcome;
+use crate::state::outbox::{DeferredRead, TurnOutbox, Waiter};
+use crate::state::output::Output;
+use crate::state::pending_read::{PendingRead, ReadKind};
+use crate::state::transaction::Participant;
 use bytes::Bytes;
 use floe_raft::{EntryKind, Index, Leadership, Nanos, Ready, Refused, if_planted};
 use std::sync::Arc;

@@ -2,39 +2,39 @@
 //!
 //! The durable form of a replica is its *base*, which is the latest snapshot that the WAL refers to, plus the log
 //! after it. This file maintains the base, writes the replica's own WAL records, and applies committed entries.
-//! `multi_raft/turn.rs` drives it.
+//! `multi_raft/facade/turn.rs` drives it.
 //!
 //! Invariants:
 //!
 //! - `base.flushed <= applied`, by index.
 //! - The in-memory Raft log begins at or before `base.flushed`, so that a [`crate::Record::ShardReset`] can be built
-//!   from it. For a busy shard this holds only right after a snapshot (see `snapshot/log_truncation.rs`).
+//!   from it. For a busy shard this holds only right after a snapshot (see `multi_raft/snapshot/log_truncation.rs`).
 //! - The machine holds the state at `applied`, unless the replica is [`Lifecycle::Broken`] or its state is lost
-//!   (see `repair.rs`).
+//!   (see `multi_raft/repair.rs`).
 
 use super::detach::AttachedEntries;
 use super::proposals::Proposals;
 use super::work::{OwnRecord, PendingWork};
-use crate::archive::Aligned;
-use crate::check::CHECK_VERSION;
-use crate::command::transaction::STEP_VERSION;
-use crate::command::{COMMAND_VERSION, CommandHead};
-use crate::descriptor::{Descriptor, KeyRange};
-use crate::ids::{NodeId, ShardId};
 use crate::machine::{CommandResult, StateMachine};
-use crate::outbox::TurnOutbox;
-use crate::output::{Output, PersistToken};
-use crate::ownership::OWNERSHIP_VERSION;
-use crate::peer_cores::{Peers, Routes};
-use crate::record::{Record, ShardState};
-use crate::replica_context::ApplyOutcome;
-use crate::request::{Answer, BusyReason, Refusal, Versioned};
-use crate::session_table::Expiry;
-use crate::sink::Sink;
-use crate::snapshot_state::{Base, Incoming, SaveState};
-use crate::split_entry::SPLIT_VERSION;
-use crate::system_state::{SystemState, record_write};
-use crate::transaction::StepEntry;
+use crate::message::archive::Aligned;
+use crate::message::check::CHECK_VERSION;
+use crate::message::command::transaction::STEP_VERSION;
+use crate::message::command::{COMMAND_VERSION, CommandHead};
+use crate::message::descriptor::{Descriptor, KeyRange};
+use crate::message::ids::{NodeId, ShardId};
+use crate::message::ownership::OWNERSHIP_VERSION;
+use crate::message::record::{Record, ShardState};
+use crate::message::request::{Answer, BusyReason, Refusal, Versioned};
+use crate::message::split::SPLIT_VERSION;
+use crate::state::context::ApplyOutcome;
+use crate::state::outbox::TurnOutbox;
+use crate::state::output::{Output, PersistToken};
+use crate::state::peer_cores::{Peers, Routes};
+use crate::state::session::Expiry;
+use crate::state::sink::Sink;
+use crate::state::snapshot::{Base, Incoming, SaveState};
+use crate::state::system_state::{SystemState, record_write};
+use crate::state::transaction::StepEntry;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Raft, ReplicaId, Term, WriteId, if_planted};
 use std::num::NonZeroU64;
@@ -86,14 +86,14 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     pub(crate) lifecycle: Lifecycle,
     /// Its last step left nothing to do but replication, and it has had no other input since
-    /// (`multi_raft/steady.rs`).
+    /// (`multi_raft/facade/steady.rs`).
     pub(crate) is_steady: bool,
     /// Whether it was the leader at its last turn.
     pub(crate) leads: bool,
     /// The sweep of idle replicas will visit it (`table/idle_sweep.rs`).
     pub(crate) awaits_sweep: bool,
     pub(crate) attached: AttachedEntries,
-    /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
+    /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/facade/steady.rs`).
     pub(crate) unreported_frame: Option<NonZeroU64>,
     pub(crate) routes: Routes,
     pub(crate) work: Lazy<PendingWork>,
@@ -124,7 +124,7 @@ pub(crate) struct Replica {
     pub(crate) led_term: Term,
     /// Its next turn must release the followers of `led_term` from their promise not to vote.
     pub(crate) owes_releases: bool,
-    /// The number of early campaigns that it may still start (see `leadership/elections.rs`).
+    /// The number of early campaigns that it may still start (see `multi_raft/leadership/elections.rs`).
     pub(crate) head_starts: u8,
 }
 
@@ -263,7 +263,7 @@ impl Replica {
             && (!self.leads || self.led_term == self.raft.term())
     }
 
-    /// When its timer expires. A leader has no timer, because the lists in `leadership/lists.rs` schedule its work.
+    /// When its timer expires. A leader has no timer, because the lists in `multi_raft/leadership/lists.rs` schedule its work.
     pub(crate) fn timer_at(&self) -> Nanos {
         if self.is_participating() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
@@ -334,7 +334,7 @@ impl Replica {
                 .any(|&version| self.has_unapplied(version))
     }
 
-    /// Whether the replica may be a voter that was created without a state (see `split/child.rs`).
+    /// Whether the replica may be a voter that was created without a state (see `multi_raft/split/child.rs`).
     pub(crate) fn has_missed_split(&self) -> bool {
         self.descriptor.has_split() && !self.has_state()
     }

@@ -6,13 +6,13 @@
 
 use super::state::Replica;
 use super::work::PendingWork;
-use crate::archive::Aligned;
-use crate::command::CommandHead;
-use crate::command::transaction::{Cleanup, TransactionStep};
-use crate::outbox::TurnOutbox;
-use crate::replica_context::{ApplyOutcome, ReplicaContext};
-use crate::request::{Answer, Refusal, RequestId};
-use crate::transaction::{Blocked, Participant, StepEntry, ViewNote};
+use crate::message::archive::Aligned;
+use crate::message::command::CommandHead;
+use crate::message::command::transaction::{Cleanup, TransactionStep};
+use crate::message::request::{Answer, Refusal, RequestId};
+use crate::state::context::{ApplyOutcome, ReplicaContext};
+use crate::state::outbox::TurnOutbox;
+use crate::state::transaction::{Blocked, Participant, StepEntry, ViewNote};
 use floe_raft::{EntryKind, Lazy, Nanos};
 
 impl Replica {

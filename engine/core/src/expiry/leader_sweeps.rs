@@ -8,7 +8,7 @@ use super::tasks::Sweep;
 use super::{ExpiryTask, SWEEPS_MAX, WINDOW_MAX};
 use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Reply};
-use floe_shard::changes::{ChangesFound, ChangesReply, ChangesRequest};
+use floe_shard::watch::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::{LeaderReply, LeaderRequest, Refusal, RequestId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,4 +1,4 @@
-//! [`Merges`] decides which adjacent shards merge next. `shard/src/merge.rs` describes the protocol.
+//! [`Merges`] decides which adjacent shards merge next. `shard/src/state/merge.rs` describes the protocol.
 //!
 //! Two shards merge automatically when both have been small and idle for `merge_after_seconds`, unless the boundary
 //! between them is an initial one, belongs to a pin, or was requested by an operator. An operator can also request

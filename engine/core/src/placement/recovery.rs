@@ -21,7 +21,7 @@
 //!    further plan *releases* the shard with the keys that no newer shard owns, and it serves again.
 //! 4. The placement driver adds replicas as usual.
 //!
-//! `shard/src/ownership/recovery.rs` has the replica's side of these steps.
+//! `shard/src/message/ownership/recovery.rs` has the replica's side of these steps.
 //!
 //! # Invariants
 //!

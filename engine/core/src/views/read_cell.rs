@@ -42,7 +42,7 @@ use floe_raft::{Index, Nanos, Support, Term};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::transaction::ViewNote;
-use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
+use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

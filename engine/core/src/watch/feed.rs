@@ -8,8 +8,8 @@ use super::Cursor;
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::KeyRange;
-use floe_shard::changes::{ChangesRequest, PIECES_MAX, WaitPolicy};
 use floe_shard::transaction::Span;
+use floe_shard::watch::{ChangesRequest, PIECES_MAX, WaitPolicy};
 
 pub(super) struct Feed {
     pub range: KeyRange,

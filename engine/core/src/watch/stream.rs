@@ -22,10 +22,11 @@ use crate::routing::task::spawn;
 use crate::transaction::Caller;
 use bytes::{Buf, Bytes};
 use floe_raft::Nanos;
-use floe_shard::changes::{
-    ChangeRecords, ChangesFound, ChangesReply, PARKED_NS_MAX, RecordedChange, SHORT_REPLY_BYTES, WaitPolicy,
-};
+use floe_shard::PARKED_NS_MAX;
 use floe_shard::transaction::{Page, Span};
+use floe_shard::watch::{
+    ChangeRecords, ChangesFound, ChangesReply, RecordedChange, SHORT_REPLY_BYTES, WaitPolicy,
+};
 use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Row, Versioned};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -84,8 +84,8 @@ mod tests {
     use super::*;
     use floe_core::op::Op;
     use floe_core::routing::slot::Slot;
-    use floe_shard::changes::{ChangesRequest, WaitPolicy};
     use floe_shard::transaction::Span;
+    use floe_shard::watch::{ChangesRequest, WaitPolicy};
     use floe_shard::{LeaderRequest, Route, ShardId};
 
     fn poll(wait_policy: WaitPolicy, key_bytes: usize) -> Op {

@@ -1,5 +1,5 @@
 //! Detects and records corruption in an open tree. The shard's core then has the replica repaired from a snapshot
-//! (`shard/src/repair.rs`).
+//! (`shard/src/multi_raft/repair.rs`).
 //!
 //! A block's checksum does not say which SSTable the block belongs to, so it cannot detect a file that was replaced
 //! by another valid SSTable. Every file read therefore also checks the file's *stamp*, a hash of its inode number,

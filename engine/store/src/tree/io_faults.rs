@@ -1,7 +1,7 @@
 //! [`IoFaults`]: tracks the trees whose files currently fail with I/O errors.
 //!
 //! An I/O error does not imply that the data is corrupt, so the replica is kept. It only leaves leadership and
-//! reads to other replicas (`shard/src/repair.rs`). Because it then rarely touches its files, a periodic *probe*
+//! reads to other replicas (`shard/src/multi_raft/repair.rs`). Because it then rarely touches its files, a periodic *probe*
 //! detects when the error has cleared. The probe opens the SSTables that failed and writes a small file next to
 //! them.
 //!

@@ -15,8 +15,8 @@
 
 use bytes::Bytes;
 use floe_raft::ReplicaId;
-use floe_shard::changes::WatchLimits;
 use floe_shard::transaction::Span;
+use floe_shard::watch::WatchLimits;
 use floe_shard::{CoreAddr, KeyRange, MultiRaft, ShardId};
 use std::collections::BTreeMap;
 

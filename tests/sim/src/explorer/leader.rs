@@ -15,9 +15,9 @@ use floe_core::op::{HeldView, Op, Reply};
 use floe_core::views::read_cell::ReadCells;
 use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
-use floe_shard::changes::WatchLimits;
 use floe_shard::output::{DumpSave, Output, PersistToken};
 use floe_shard::transaction::PauseView;
+use floe_shard::watch::WatchLimits;
 use floe_shard::{
     CoreAddr, Descriptor, Event, Half, Job, MultiRaft, NodeId, Refusal, RequestId, Route, ShardConfig,
     ShardId, Split, SplitEvent, StateMachine, open_dump_with,

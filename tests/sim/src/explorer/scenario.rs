@@ -11,7 +11,7 @@ use crate::record::hash::Hash64;
 use crate::world::clock::{MS, SEC, US};
 use floe_checker::random::Random;
 use floe_raft::{Bug, Nanos};
-use floe_shard::changes::WatchLimits;
+use floe_shard::watch::WatchLimits;
 use std::collections::BTreeSet;
 use std::fmt;
 

@@ -371,7 +371,7 @@ impl Cluster {
             self.require_no_locks()?;
             self.require_no_gaps()?;
             // Let the last watch polls end. That stops the recording of changes, which wakes quiet groups.
-            self.run_for(floe_shard::changes::PARKED_NS_MAX + SEC)?;
+            self.run_for(floe_shard::PARKED_NS_MAX + SEC)?;
         }
         self.require_no_locks()?;
         for client in 0..2 {

@@ -24,6 +24,9 @@ fn first_name(path: &str) -> &str {
 
 /// Maps each module to the modules that it imports.
 fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
+    // For the modules of a folder within a crate, this is like `crate::state::`.
+    let folder = root.rsplit_once("src/").map_or("", |(_, folder)| folder);
+    let prefix = format!("crate::{}", folder.replace('/', "::"));
     let sources = sources();
     let modules: BTreeSet<&str> = sources.iter().filter_map(|source| module(root, source)).collect();
     let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
@@ -31,7 +34,7 @@ fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
         let Some(from) = module(root, source) else { continue };
         for (_, line) in &source.lines {
             let code = line.split("//").next().unwrap_or(line);
-            for rest in code.split("crate::").skip(1) {
+            for rest in code.split(&prefix).skip(1) {
                 let to = first_name(rest);
                 assert!(!rest.starts_with('{'), "{}: one `use crate::` per module: {line}", source.path);
                 if to != from && modules.contains(to) {
@@ -48,7 +51,20 @@ fn modules_depend_on_each_other_in_one_direction() {
     assert_no_cycle(imports("engine/src/"), "driver", "mailbox");
     assert_no_cycle(imports(CORE), "worker", "seam");
     assert_no_cycle(imports("bench/src/"), "read_write", "load");
-    assert_no_cycle(imports(SHARD), "table", "replica");
+    assert_no_cycle(imports("shard/src/message/"), "request", "query");
+    assert_no_cycle(imports("shard/src/state/"), "outbox", "output");
+    assert_no_cycle(imports("shard/src/multi_raft/"), "facade", "leadership");
+}
+
+#[test]
+fn each_layer_of_the_shard_crate_uses_only_lower_ones() {
+    let layers = ["message", "machine", "state", "replica", "multi_raft", "testing"];
+    let rank = |name: &str| layers.iter().position(|layer| *layer == name).expect("each module is a layer");
+    let imports = imports(SHARD);
+    assert!(imports["replica"].contains("state"), "imports are found: {imports:?}");
+    for (from, all) in &imports {
+        assert!(all.iter().all(|to| rank(to) < rank(from)), "`{from}` uses {all:?}");
+    }
 }
 
 /// The search for cycles sees only paths that begin with `crate::` and a module. A name that the crate's root

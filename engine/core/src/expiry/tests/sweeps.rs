@@ -11,8 +11,8 @@ use crate::routing::stub_port::{StubPort, ready};
 use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
-use floe_shard::changes::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::transaction::{Page, Span, Token};
+use floe_shard::watch::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::{
     BusyReason, CommandResult, KeyRange, LeaderReply, LeaderRequest, MemoryStore, NodeId, Query, QueryResult,
     StateMachine, UnknownReason, WriteBatch, encode, pre_split, split_head,

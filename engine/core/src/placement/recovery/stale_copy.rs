@@ -14,7 +14,7 @@
 //!
 //! A replica that has restarted does not know how much of its log is committed, so the whole log is examined. A
 //! voter of the child that has no state yet may also hold such rows, as a *spare half*
-//! (`shard/src/split/child.rs`).
+//! (`shard/src/multi_raft/split/child.rs`).
 
 use bytes::Bytes;
 use floe_raft::Index;

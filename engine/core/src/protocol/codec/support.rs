@@ -1,5 +1,5 @@
 //! Encodes the heartbeats between cores and their responses, with which cores promise each other *support* (store
-//! liveness; see `shard/src/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive. The
+//! liveness; see `shard/src/multi_raft/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive. The
 //! archived layouts are part of protocol 6.
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};

@@ -1,5 +1,5 @@
 //! [`Transaction::append`] writes under a versionstamped key, and [`AppendedKey`] tells the caller that key.
-//! `shard/src/command/transaction/mutation.rs` describes how the shard forms it.
+//! `shard/src/message/command/transaction/mutation.rs` describes how the shard forms it.
 
 use super::Transaction;
 use crate::error::{TransactError, WriteError};

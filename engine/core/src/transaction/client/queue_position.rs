@@ -3,7 +3,7 @@
 //!
 //! A call draws a ticket after its first conflict, or earlier if it reads for update, and keeps it for all further
 //! attempts. Newer calls draw higher tickets, so it moves to the front. Reads with a ticket leave claims at the
-//! leaders (`shard/src/transaction/claims.rs`), and this module tracks which shards have them, in order to renew
+//! leaders (`shard/src/state/transaction/claims.rs`), and this module tracks which shards have them, in order to renew
 //! and release them.
 
 use crate::op::QueueEntry;

@@ -27,7 +27,7 @@
 use super::backpressure::Backpressure;
 use crate::protocol::control::node_metrics::CoreLoad;
 use crate::worker::context::Context;
-use floe_shard::changes::WatchLimits;
+use floe_shard::watch::WatchLimits;
 use floe_wal::DiskQueue;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -95,7 +95,7 @@ impl BudgetShare {
         let buffer_bytes = limit(&node_budgets.watch_buffers, &mut self.watch_buffers, used, part) as usize;
         cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
 
-        // A core starts to free log memory at half of its limit (`shard/src/snapshot/log_budget.rs`). Doubling the
+        // A core starts to free log memory at half of its limit (`shard/src/multi_raft/snapshot/log_budget.rs`). Doubling the
         // usage makes the claim reach the full part at that point.
         let used = 2 * cx.multi.log_bytes() as u64;
         let part = cx.config.shard.core_log_bytes_max as u64;

@@ -1,7 +1,7 @@
 //! Moves a core's leaderships to healthier nodes while the node's file calls hang or keep failing.
 //!
 //! The core then counts as congested, and so transfers its leaderships only to cores that do not
-//! (`shard/src/peer_cores/health.rs`). A stall that all nodes share needs more care, because idle nodes don't notice
+//! (`shard/src/state/peer_cores/health.rs`). A stall that all nodes share needs more care, because idle nodes don't notice
 //! it. For example, a leader's read hangs when a storage network fails. Its followers look healthy, but could not make
 //! their votes durable.
 //!
