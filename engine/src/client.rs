@@ -48,7 +48,7 @@ use crate::error::{ReadError, TransferError, WriteError, WriteOutcome, failure, 
 use crate::node_handle::NodeHandle;
 use bytes::Bytes;
 pub use floe_core::bounds::KeyBounds;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
@@ -59,7 +59,7 @@ use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{BusyReason, Consistency, Query, Refusal, UnknownReason, Versioned};
+use floe_shard::request::{BusyReason, Consistency, Query, Rejection, UnknownReason, Versioned};
 use floe_shard::{CommandError, ShardId, WriteBatch, encode};
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -110,7 +110,7 @@ impl fmt::Debug for Client {
     }
 }
 
-pub(crate) type Started = Result<Wait, Refusal>;
+pub(crate) type Started = Result<Wait, Rejection>;
 
 impl Client {
     pub(crate) fn new(backend: Backend, timeout: Duration) -> Self {
@@ -205,7 +205,7 @@ impl Client {
         if let Backend::Node(shared) = &self.backend
             && shared.mailbox_of(shard).is_overloaded()
         {
-            return Err(WriteError::from_refusal(Refusal::Busy(BusyReason::Requests)));
+            return Err(WriteError::from_rejection(Rejection::Busy(BusyReason::Requests)));
         }
         let deadline = self.deadline();
         let mut routed_request =
@@ -215,7 +215,7 @@ impl Client {
                 session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?,
             );
         }
-        self.dispatch(routed_request).map_err(WriteError::from_refusal)
+        self.dispatch(routed_request).map_err(WriteError::from_rejection)
     }
 
     /// Serves a get on the calling thread if that needs no waiting. `None` means that it has to be sent as a
@@ -280,17 +280,17 @@ impl Client {
     }
 }
 
-fn decide_write(answer: Reply) -> Result<WriteOutcome, WriteError> {
+fn decide_write(answer: Response) -> Result<WriteOutcome, WriteError> {
     match answer {
-        Reply::Written { version } | Reply::Value(Some(Versioned { version, .. })) => {
+        Response::Written { version } | Response::Value(Some(Versioned { version, .. })) => {
             Ok(WriteOutcome::Written { version })
         }
-        Reply::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
-        other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
+        Response::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
+        other => Err(failure(other, WriteError::from_rejection, WriteError::OutcomeUnknown)),
     }
 }
 
-fn decide_unconditional(answer: Reply) -> Result<u64, WriteError> {
+fn decide_unconditional(answer: Response) -> Result<u64, WriteError> {
     match decide_write(answer)? {
         WriteOutcome::Written { version } => Ok(version),
         // The write had no condition, so this response can only come from a faulty node.
@@ -298,23 +298,23 @@ fn decide_unconditional(answer: Reply) -> Result<u64, WriteError> {
     }
 }
 
-fn decide_transfer(answer: Reply) -> Result<(), TransferError> {
+fn decide_transfer(answer: Response) -> Result<(), TransferError> {
     match answer {
-        Reply::Done => Ok(()),
-        other => Err(failure(other, TransferError::from_refusal, TransferError::OutcomeUnknown)),
+        Response::Done => Ok(()),
+        other => Err(failure(other, TransferError::from_rejection, TransferError::OutcomeUnknown)),
     }
 }
 
-fn decide_change(answer: Reply) -> Result<(), WriteError> {
+fn decide_change(answer: Response) -> Result<(), WriteError> {
     match answer {
-        Reply::Done => Ok(()),
-        other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
+        Response::Done => Ok(()),
+        other => Err(failure(other, WriteError::from_rejection, WriteError::OutcomeUnknown)),
     }
 }
 
-fn decide_get(answer: Reply) -> Result<Option<Versioned>, ReadError> {
+fn decide_get(answer: Response) -> Result<Option<Versioned>, ReadError> {
     match answer {
-        Reply::Value(value) => Ok(value),
+        Response::Value(value) => Ok(value),
         other => Err(read_failure(other)),
     }
 }
@@ -333,29 +333,30 @@ mod tests {
 
     #[test]
     fn response_of_the_wrong_kind_is_an_error_instead_of_a_panic() {
-        let rows = || Reply::Rows { rows: vec![row("a")], rest: Rest::Nothing };
+        let rows = || Response::Rows { rows: vec![row("a")], rest: Rest::Nothing };
         let unknown = WriteError::OutcomeUnknown(UnknownReason::BadAnswer);
         assert!(!unknown.is_surely_not_done());
-        for answer in [rows(), Reply::Value(None), Reply::Done] {
+        for answer in [rows(), Response::Value(None), Response::Done] {
             assert_eq!(decide_write(answer.clone()), Err(unknown.clone()), "{answer:?}");
         }
-        assert_eq!(decide_unconditional(Reply::ConditionFailed { condition: 0 }), Err(unknown.clone()));
-        for answer in [rows(), Reply::Written { version: 1 }, Reply::Done] {
+        assert_eq!(decide_unconditional(Response::ConditionFailed { condition: 0 }), Err(unknown.clone()));
+        for answer in [rows(), Response::Written { version: 1 }, Response::Done] {
             assert_eq!(
                 decide_get(answer.clone()),
                 Err(ReadError::from_unknown(UnknownReason::BadAnswer)),
                 "{answer:?}"
             );
         }
-        let shard = decide_change(Reply::Value(None));
-        let to = decide_transfer(Reply::Value(None));
+        let shard = decide_change(Response::Value(None));
+        let to = decide_transfer(Response::Value(None));
         let bad = UnknownReason::BadAnswer;
         assert_eq!((shard, to), (Err(unknown), Err(TransferError::OutcomeUnknown(bad))));
     }
 
     #[test]
     fn unanswered_read_fails_as_timed_out_or_unavailable_by_cause() {
-        let read = |reason| decide_get(Reply::Unknown(reason)).expect_err("a read without a response fails");
+        let read =
+            |reason| decide_get(Response::Unknown(reason)).expect_err("a read without a response fails");
         assert_eq!(read(UnknownReason::DeadlinePassed), ReadError::TimedOut);
         for reason in [UnknownReason::ShuttingDown, UnknownReason::Disconnected] {
             assert_matches!(read(reason), ReadError::Unavailable(_), "{reason:?} is not a timeout");

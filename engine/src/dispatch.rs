@@ -10,7 +10,7 @@
 pub(crate) mod change;
 
 use super::mailbox::Rerouter;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::{Position, RoutingTable};
@@ -19,7 +19,7 @@ use floe_core::seam::Misrouted;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::{Consistency, KeyRange, Refusal, StateView, Versioned, ViewId};
+use floe_shard::{Consistency, KeyRange, Rejection, StateView, Versioned, ViewId};
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -41,16 +41,22 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
         vec![KeyRange::all()]
     }
     /// Sends one attempt. The response is delivered to `slot`, unless the request is rejected immediately.
-    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Rejection>;
     /// Like [`RequestSink::send`], but also delivers an immediate rejection to the slot.
     fn ask(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) {
         self.send(request, deadline, slot.clone())
-            .unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
+            .unwrap_or_else(|rejection| slot.answer(Response::Rejected(rejection)));
     }
     /// Asks a node for the ranges at `position` and adds them to the routing table. The slot then receives
-    /// [`Reply::Done`] or a rejection. `bytes` is the size of the request that is waiting for the lookup.
-    fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        slot.answer(Reply::Done);
+    /// [`Response::Done`] or a rejection. `bytes` is the size of the request that is waiting for the lookup.
+    fn look_up(
+        &self,
+        _: Position,
+        _bytes: usize,
+        _deadline: Nanos,
+        slot: Arc<Slot>,
+    ) -> Result<(), Rejection> {
+        slot.answer(Response::Done);
         Ok(())
     }
 }
@@ -60,19 +66,19 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
 pub(crate) fn start(
     sink: &Arc<impl RequestSink>,
     routed_request: RoutedRequest,
-    done: impl FnOnce(Reply) + Send + 'static,
-) -> Result<(), Refusal> {
+    done: impl FnOnce(Response) + Send + 'static,
+) -> Result<(), Rejection> {
     DispatchedCall { sink: Arc::downgrade(sink), routed_request, done }
         .send(sink)
-        .map_err(|(refusal, _)| refusal)
+        .map_err(|(rejection, _)| rejection)
 }
 
 impl<W: RequestSink> Rerouter for W {
-    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>) {
-        let Misrouted { request, deadline, refusal } = misrouted;
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Response) + Send>) {
+        let Misrouted { request, deadline, rejection } = misrouted;
         let routed_request = RoutedRequest::new(request, RoutingKey::Inside, deadline);
         DispatchedCall { sink: Arc::downgrade(&self), routed_request, done }
-            .on_answer(Reply::Refused(refusal));
+            .on_answer(Response::Rejected(rejection));
     }
 }
 
@@ -84,26 +90,28 @@ struct DispatchedCall<W, F> {
     done: F,
 }
 
-impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
+impl<W: RequestSink, F: FnOnce(Response) + Send + 'static> DispatchedCall<W, F> {
     /// Sends the next attempt, or first looks up its range. An immediate rejection is returned together with the
     /// slot that owns the call.
-    fn send(self, sink: &W) -> Result<(), (Refusal, Arc<Slot>)> {
+    fn send(self, sink: &W) -> Result<(), (Rejection, Arc<Slot>)> {
         if W::LOOKS_UP
             && let Some(position) = self.routed_request.position_in_gap()
         {
             let bytes = self.routed_request.size();
             let deadline = self.routed_request.deadline();
             let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
-            return sink.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
+            return sink
+                .look_up(position, bytes, deadline, slot.clone())
+                .map_err(|rejection| (rejection, slot));
         }
 
         let (request, deadline) = self.routed_request.copy(clock::now);
         let slot = Slot::calling(Box::new(|answer| self.on_answer(answer)));
-        sink.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
+        sink.send(request, deadline, slot.clone()).map_err(|rejection| (rejection, slot))
     }
 
-    fn on_lookup(mut self, answer: Reply) {
-        if answer != Reply::Done {
+    fn on_lookup(mut self, answer: Response) {
+        if answer != Response::Done {
             return self.on_answer(answer);
         }
         let Some(sink) = self.sink.upgrade() else {
@@ -113,26 +121,26 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
         self.advance(next);
     }
 
-    fn on_answer(mut self, answer: Reply) {
-        let has_failed = matches!(answer, Reply::Refused(_) | Reply::Unknown(_));
+    fn on_answer(mut self, answer: Response) {
+        let has_failed = matches!(answer, Response::Rejected(_) | Response::Unknown(_));
         if !has_failed {
             return self.finish(answer);
         }
         let Some(sink) = self.sink.upgrade() else { return self.finish(answer) };
         if W::LOOKS_UP
-            && let Reply::Refused(Refusal::NoSuchShard { .. }) = answer
+            && let Response::Rejected(Rejection::NoSuchShard { .. }) = answer
             && let Some(position) = self.routed_request.position()
         {
             // The shard may have been removed before the node started. Refresh the route in the background, so that
             // a later attempt can use it.
             _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
         }
-        let next = self.routed_request.on_reply(clock::now(), answer, sink.routing_table());
+        let next = self.routed_request.on_response(clock::now(), answer, sink.routing_table());
         self.advance(next);
     }
 
-    /// Sends the next attempt after the given delay, or finishes the call with the given reply.
-    fn advance(self, next: Result<Nanos, Reply>) {
+    /// Sends the next attempt after the given delay, or finishes the call with the given response.
+    fn advance(self, next: Result<Nanos, Response>) {
         match next {
             Ok(0) => self.send_again(),
             Ok(pause) => match callbacks_at(clock::now() + pause) {
@@ -150,17 +158,17 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
         if let Err(answer) = self.routed_request.reroute(sink.routing_table()) {
             return self.finish(answer);
         }
-        if let Err((refusal, slot)) = self.send(&sink) {
-            slot.answer(Reply::Refused(refusal));
+        if let Err((rejection, slot)) = self.send(&sink) {
+            slot.answer(Response::Rejected(rejection));
         }
     }
 
     fn fail_unavailable(self, reason: String) {
-        self.finish(Reply::Refused(Refusal::Unavailable { reason }));
+        self.finish(Response::Rejected(Rejection::Unavailable { reason }));
     }
 
-    fn finish(self, answer: Reply) {
-        let answer = self.routed_request.final_reply(answer);
+    fn finish(self, answer: Response) {
+        let answer = self.routed_request.final_response(answer);
         // Release the write's sequence number before the caller can start its next write.
         drop(self.routed_request);
         (self.done)(answer);
@@ -171,9 +179,9 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
 pub(crate) struct SinkPort<S>(pub(crate) Arc<S>);
 
 /// Calls `send` with a new slot, and delivers an immediate rejection to that slot too.
-fn begin(deadline: Nanos, send: impl FnOnce(Arc<Slot>) -> Result<(), Refusal>) -> Wait {
+fn begin(deadline: Nanos, send: impl FnOnce(Arc<Slot>) -> Result<(), Rejection>) -> Wait {
     let slot = Slot::new();
-    send(slot.clone()).unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
+    send(slot.clone()).unwrap_or_else(|rejection| slot.answer(Response::Rejected(rejection)));
     Wait { slot, deadline }
 }
 
@@ -194,8 +202,8 @@ impl<S: RequestSink> Port for SinkPort<S> {
         let until = clock::now() + ns;
         begin(until, |slot| {
             let no_thread =
-                |error| Refusal::Unavailable { reason: format!("can't start a thread to wait: {error}") };
-            callbacks_at(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Reply::Done)));
+                |error| Rejection::Unavailable { reason: format!("can't start a thread to wait: {error}") };
+            callbacks_at(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Response::Done)));
             Ok(())
         })
     }

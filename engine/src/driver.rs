@@ -168,7 +168,7 @@ struct CloseMailbox(Arc<Mailbox>);
 impl Drop for CloseMailbox {
     fn drop(&mut self) {
         self.0.close();
-        self.0.refuse_posts();
+        self.0.reject_posts();
         // Close any sockets that were handed over too late.
         self.0.drop_controls();
         // Replace the core's waker, because its target does not outlive the thread.

@@ -164,4 +164,4 @@ pub use hdrhistogram::Histogram;
 
 /// The types that cores use to respond with a [`state_machine::QueryResult`].
 #[doc(hidden)]
-pub use floe_shard::{Answer, Refusal, Rest, StateView};
+pub use floe_shard::{Answer, Rejection, Rest, StateView};

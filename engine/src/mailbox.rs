@@ -26,12 +26,12 @@ use crate::mailbox::writes::Writes;
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Cipher;
 use crossbeam_queue::SegQueue;
-use floe_core::op::{Op, OpClass, Reply};
+use floe_core::op::{Op, OpClass, Response};
 use floe_core::seam::{BackgroundTask, CoreMessage, Misrouted};
 use floe_core::tuning::CoreTuning;
 use floe_os::large_reads::LargeReads;
 use floe_raft::Nanos;
-use floe_shard::{BusyReason, CoreAddr, Refusal, ShardId, ShardStatus};
+use floe_shard::{BusyReason, CoreAddr, Rejection, ShardId, ShardStatus};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -47,16 +47,16 @@ const BUSY_REQUESTS_MIN: usize = 8;
 /// Receives the responses to requests. `place` is the index that identifies a request within its recipient.
 pub trait Recipient: Send + Sync {
     /// Delivers a response. This runs on a core's thread, so it must be fast.
-    fn receive(&self, place: u32, answer: Reply);
+    fn receive(&self, place: u32, answer: Response);
 
     /// Hands back a request that was sent by a stale route. By default, the request simply fails.
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
-        self.receive(place, Reply::Refused(misrouted.refusal));
+        self.receive(place, Response::Rejected(misrouted.rejection));
     }
 }
 
 impl Recipient for Slot {
-    fn receive(&self, _place: u32, answer: Reply) {
+    fn receive(&self, _place: u32, answer: Response) {
         self.answer(answer);
     }
 }
@@ -64,7 +64,7 @@ impl Recipient for Slot {
 /// Retries a request that was sent on the fast path, without a [`RoutedRequest`], and turned out to be misrouted.
 pub(crate) trait Rerouter: Send + Sync {
     /// Routes the request again, by the keys that it contains. `done` receives the outcome.
-    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>);
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Response) + Send>);
 }
 
 /// A caller's request.
@@ -74,7 +74,7 @@ pub struct Post {
     /// When the caller stops waiting, on the clock of [`floe_os::clock::now`].
     pub deadline: Nanos,
     /// How long the request may wait on this node for a leader to become known. After this time it is rejected with
-    /// [`Refusal::NotLeader`].
+    /// [`Rejection::NotLeader`].
     pub park_until: Nanos,
     /// Receives the response.
     pub slot: Arc<Slot>,
@@ -100,11 +100,11 @@ impl Posting {
     }
 
     /// Keeps the first `count` requests and rejects the rest. Returns `None` if none is left.
-    pub fn keep(mut self, count: usize, refusal: &Refusal) -> Option<Self> {
+    pub fn keep(mut self, count: usize, rejection: &Rejection) -> Option<Self> {
         match &mut self {
-            Self::One(post) if count == 0 => post.slot.answer(Reply::Refused(refusal.clone())),
+            Self::One(post) if count == 0 => post.slot.answer(Response::Rejected(rejection.clone())),
             Self::One(_) => {}
-            Self::Writes(writes) => writes.refuse_from(count, refusal),
+            Self::Writes(writes) => writes.reject_from(count, rejection),
         }
         (count > 0).then_some(self)
     }
@@ -215,7 +215,7 @@ impl Mailbox {
     ///
     /// # Errors
     /// Returns `Busy` if the mailbox is full or the core is overloaded, and `Unavailable` if the mailbox is closed.
-    pub fn post(&self, post: Post) -> Result<(), Refusal> {
+    pub fn post(&self, post: Post) -> Result<(), Rejection> {
         if post.request.class() != OpClass::Shard {
             // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
             let has_room = self.control.len() < self.capacity || post.request.releases_locks();
@@ -228,7 +228,7 @@ impl Mailbox {
 
         let posting = Posting::One(post);
         self.admit_write_if(posting.is_write())?;
-        self.push(posting).map_err(|(refusal, _)| refusal)
+        self.push(posting).map_err(|(rejection, _)| rejection)
     }
 
     /// Enqueues a short write. `append` encodes its command, of about `bytes` bytes, directly into the batch's
@@ -242,7 +242,7 @@ impl Mailbox {
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
         rerouter: impl FnOnce() -> Weak<dyn Rerouter>,
-    ) -> Result<Completion, Refusal> {
+    ) -> Result<Completion, Rejection> {
         self.admit_write_if(true)?;
         let mut guard = self.lock_for(1)?;
         let queue = &mut *guard;
@@ -287,20 +287,20 @@ impl Mailbox {
                 admitted += 1;
             }
         }
-        if let Some(posting) = Posting::Writes(writes).keep(admitted, &Refusal::Busy(BusyReason::Requests))
-            && let Err((refusal, posting)) = self.push(posting)
+        if let Some(posting) = Posting::Writes(writes).keep(admitted, &Rejection::Busy(BusyReason::Requests))
+            && let Err((rejection, posting)) = self.push(posting)
         {
-            posting.keep(0, &refusal);
+            posting.keep(0, &rejection);
         }
     }
 
-    fn admit_write_if(&self, is_write: bool) -> Result<(), Refusal> {
+    fn admit_write_if(&self, is_write: bool) -> Result<(), Rejection> {
         let is_shed = is_write && !self.is_closed() && !self.load_shedder.enter();
-        if is_shed { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(()) }
+        if is_shed { Err(Rejection::Busy(BusyReason::Requests)) } else { Ok(()) }
     }
 
     #[allow(clippy::result_large_err, reason = "a refused posting is handed back")]
-    fn push(&self, posting: Posting) -> Result<(), (Refusal, Posting)> {
+    fn push(&self, posting: Posting) -> Result<(), (Rejection, Posting)> {
         let count = posting.count();
         let is_write = posting.is_write();
         match self.lock_for(count) {
@@ -309,24 +309,24 @@ impl Mailbox {
                 self.publish_added(queue, count, is_write);
                 Ok(())
             }
-            Err(refusal) => Err((refusal, posting)),
+            Err(rejection) => Err((rejection, posting)),
         }
     }
 
     /// Locks the queue, provided that it is open and has room for `count` more requests.
-    fn lock_for(&self, count: usize) -> Result<MutexGuard<'_, Queue>, Refusal> {
+    fn lock_for(&self, count: usize) -> Result<MutexGuard<'_, Queue>, Rejection> {
         let queue = self.queue.lock();
         if self.is_closed() {
-            return Err(Refusal::Unavailable { reason: "the node has shut down".into() });
+            return Err(Rejection::Unavailable { reason: "the node has shut down".into() });
         }
         if self.len() + count > self.capacity { Err(self.overflow(count)) } else { Ok(queue) }
     }
 
     /// Counts requests for which there is no room, and returns their rejection.
     #[cold]
-    fn overflow(&self, count: usize) -> Refusal {
+    fn overflow(&self, count: usize) -> Rejection {
         self.overflowed.fetch_add(count as u64, Ordering::Relaxed);
-        Refusal::Busy(BusyReason::Requests)
+        Rejection::Busy(BusyReason::Requests)
     }
 
     /// Returns how many requests have found the mailbox full since the last call.
@@ -400,12 +400,12 @@ impl Mailbox {
     }
 
     /// Rejects all requests that remain in a closed mailbox.
-    pub fn refuse_posts(&self) {
+    pub fn reject_posts(&self) {
         let mut postings = Vec::new();
-        let refusal = core_stopped();
+        let rejection = core_stopped();
         self.take(usize::MAX, &mut postings);
         for posting in postings {
-            drop(posting.keep(0, &refusal));
+            drop(posting.keep(0, &rejection));
         }
     }
 
@@ -423,7 +423,7 @@ impl Mailbox {
     pub(crate) fn drop_controls(&self) {
         while let Some(control) = self.take_control() {
             if let Control::Post(post) = control {
-                post.slot.answer(Reply::Refused(core_stopped()));
+                post.slot.answer(Response::Rejected(core_stopped()));
             }
         }
     }
@@ -527,6 +527,6 @@ impl Mailbox {
 }
 
 /// The rejection for a request that a core leaves unprocessed when it stops.
-pub(crate) fn core_stopped() -> Refusal {
-    Refusal::Unavailable { reason: "the core has stopped".into() }
+pub(crate) fn core_stopped() -> Rejection {
+    Rejection::Unavailable { reason: "the core has stopped".into() }
 }

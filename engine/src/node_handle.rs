@@ -15,7 +15,7 @@ use self::readers::Readers;
 use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
-use floe_core::op::{Op, OpClass, Reply};
+use floe_core::op::{Op, OpClass, Response};
 use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
@@ -26,7 +26,7 @@ use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, STEP_VERSION_MUTATIONS, Span, with_precise_mutations};
-use floe_shard::{CommandHead, MemberChange, NodeId, Refusal, Seat, ShardId};
+use floe_shard::{CommandHead, MemberChange, NodeId, Rejection, Seat, ShardId};
 use std::sync::{Arc, OnceLock};
 
 /// How long a request may wait on this node for a leader to become known. This is longer than an election takes.
@@ -70,9 +70,9 @@ impl dispatch::RequestSink for NodeHandle {
         &self.cells.routing_table
     }
 
-    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Rejection> {
         if request.class() == OpClass::Meta && self.mailbox_of(ShardId::META).is_closed() {
-            return Err(Refusal::Stopped);
+            return Err(Rejection::Stopped);
         }
         self.post_from(Submitter::Application, Post { request, deadline, park_until: deadline, slot })
             .map_err(for_embedded)
@@ -94,7 +94,7 @@ impl dispatch::RequestSink for Cores {
         &self.cells.routing_table
     }
 
-    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Rejection> {
         let mailbox = &self.mailboxes[usize::from(request.shard().core(self.mailboxes.len() as u16))];
         mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot })
     }
@@ -102,9 +102,9 @@ impl dispatch::RequestSink for Cores {
 
 /// Maps `Unavailable` to `Stopped`. Here it means that the mailbox is closed, and an embedded client has no other
 /// node to fail over to.
-fn for_embedded(refusal: Refusal) -> Refusal {
-    match refusal {
-        Refusal::Unavailable { .. } => Refusal::Stopped,
+fn for_embedded(rejection: Rejection) -> Rejection {
+    match rejection {
+        Rejection::Unavailable { .. } => Rejection::Stopped,
         other => other,
     }
 }
@@ -117,7 +117,7 @@ impl NodeHandle {
         deadline: Nanos,
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<completions::Completion, Refusal> {
+    ) -> Result<completions::Completion, Rejection> {
         let rerouter = || Arc::downgrade(self) as _;
         self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
     }
@@ -130,11 +130,11 @@ impl NodeHandle {
         deadline: Nanos,
         park_until: Nanos,
         slot: Arc<Slot>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.post_from(Submitter::Gateway, Post { request, deadline, park_until, slot })
     }
 
-    fn post_from(&self, submitter: Submitter, post: Post) -> Result<(), Refusal> {
+    fn post_from(&self, submitter: Submitter, post: Post) -> Result<(), Rejection> {
         let Post { request, deadline, park_until, slot } = post;
         self.check_nodes(&request)?;
         let core = usize::from(request.shard().core(self.cores));
@@ -142,7 +142,7 @@ impl NodeHandle {
 
         let service = || match self.transactions.get() {
             Some(service) if !mailbox.is_closed() => Ok(service),
-            _ => Err(Refusal::Stopped),
+            _ => Err(Rejection::Stopped),
         };
         if request.class() == OpClass::Coordination {
             let service = service()?;
@@ -166,8 +166,8 @@ impl NodeHandle {
         if let Op::Write { command, .. } = &mut post.request
             && CommandHead::version_of(command) >= STEP_VERSION_MUTATIONS
         {
-            if let Err(Reply::Refused(refusal)) = service()?.check_machine() {
-                return Err(refusal);
+            if let Err(Response::Rejected(rejection)) = service()?.check_machine() {
+                return Err(rejection);
             }
             *command = with_precise_mutations(command);
         }
@@ -200,18 +200,18 @@ impl NodeHandle {
 
     /// Rejects a membership change that would place a replica on an unknown or draining node. Removing a replica
     /// from such a node is allowed.
-    fn check_nodes(&self, request: &Op) -> Result<(), Refusal> {
+    fn check_nodes(&self, request: &Op) -> Result<(), Rejection> {
         let Op::ChangeMembers { changes, .. } = request else { return Ok(()) };
         let nodes = Vec::from_iter(self.cluster_state.members().into_keys());
         for &MemberChange { node, .. } in changes.iter().filter(|change| change.to != Seat::Vacant) {
             if !nodes.contains(&node) {
                 let all: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
-                return Err(Refusal::BadCommand { reason });
+                return Err(Rejection::BadCommand { reason });
             }
             if self.cluster_state.record_of(node).is_some_and(|record| record.state == MemberState::Draining)
             {
-                return Err(Refusal::BadChange { reason: format!("{node} is draining") });
+                return Err(Rejection::BadChange { reason: format!("{node} is draining") });
             }
         }
         Ok(())

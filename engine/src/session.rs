@@ -28,15 +28,15 @@ use crate::session::long_frames::LongFrame;
 use crate::session::memory::{ALLOWANCE_BYTES, ClientMemory, MessageCharge, STALLED_AFTER_NS};
 use crate::tls::Cipher;
 use floe_core::op::Envelope;
-use floe_core::op::{Op, OpClass, Reply};
+use floe_core::op::{Op, OpClass, Response};
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::protocol::control::listing::LEADERS_MAX;
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlResponse};
 use floe_os::sys::poll::Interest;
 use floe_os::throttled;
 use floe_os::{clock, sys};
 use floe_raft::Nanos;
-use floe_shard::{BusyReason, Refusal};
+use floe_shard::{BusyReason, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -53,7 +53,7 @@ const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
 const RESPONSE_BYTES: usize = 64;
 /// The maximum number of write responses for which a new frame preallocates space.
 const ANSWERS_RESERVED_MAX: usize = 128;
-/// The maximum number of info requests whose replies have not been sent. A normal client has one or
+/// The maximum number of info requests whose responses have not been sent. A normal client has one or
 /// two.
 const INFO_REQUESTS_MAX: usize = 16;
 
@@ -82,10 +82,10 @@ pub(crate) struct Session {
     pub(crate) cipher: Option<Cipher>,
     poller_handle: Arc<PollerHandle>,
     heard_at: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<SessionState>,
 }
 
-struct State {
+struct SessionState {
     /// Responses that have not been passed to `writer` yet.
     waiting: Outgoing,
     /// Bytes of rows and of control messages in `waiting`.
@@ -107,8 +107,8 @@ struct State {
     requests: usize,
     request_bytes: usize,
     info_requests: usize,
-    /// The number of replies in `waiting` that respond to `info_requests`.
-    info_replies_waiting: usize,
+    /// The number of responses in `waiting` that respond to `info_requests`.
+    info_responses_waiting: usize,
     /// Whether the session is closing. Nothing more is read, but queued responses are still sent.
     is_closed: bool,
     /// Whether the connection is gone, so that nothing can be sent either.
@@ -148,7 +148,7 @@ impl Ticket {
     }
 }
 
-impl State {
+impl SessionState {
     fn new(cipher: Option<Cipher>, memory: &Arc<ClientMemory>) -> Self {
         Self {
             waiting: Outgoing::default(),
@@ -164,7 +164,7 @@ impl State {
             requests: 0,
             request_bytes: 0,
             info_requests: 0,
-            info_replies_waiting: 0,
+            info_responses_waiting: 0,
             is_closed: false,
             is_ended: false,
         }
@@ -201,31 +201,31 @@ impl State {
         bytes == 0 || (fits_client && !self.is_ended && self.charge(bytes))
     }
 
-    fn push(&mut self, id: u64, class: OpClass, answer: Reply) {
+    fn push(&mut self, id: u64, class: OpClass, answer: Response) {
         let bytes = answer.row_bytes();
         self.waiting_bytes += bytes;
         match answer {
-            Reply::Written { version } if class == OpClass::Shard => {
+            Response::Written { version } if class == OpClass::Shard => {
                 if self.waiting.plain.is_empty() {
                     self.waiting.plain.reserve(ANSWERS_RESERVED_MAX.min(self.requests + 1), 0);
                 }
                 self.waiting.plain.written(id, version);
             }
-            Reply::Value(found) if bytes < COPY_BYTES_MAX => {
+            Response::Value(found) if bytes < COPY_BYTES_MAX => {
                 self.waiting.plain.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
             }
-            reply => self.waiting.push(Envelope::Response { id, class, reply }),
+            response => self.waiting.push(Envelope::Response { id, class, response }),
         }
     }
 
     /// Queues a response and releases its ticket. Returns false if it was replaced by `Busy` for lack of room.
-    fn finish(&mut self, ticket: Ticket, mut answer: Reply) -> bool {
+    fn finish(&mut self, ticket: Ticket, mut answer: Response) -> bool {
         if ticket.is_keys_only {
             answer.drop_values();
         }
         let has_room = !ticket.only_reads || self.reserve_response(answer.row_bytes());
         if !has_room {
-            answer = Reply::Refused(Refusal::Busy(BusyReason::Transport));
+            answer = Response::Rejected(Rejection::Busy(BusyReason::Transport));
         }
         self.release_capacity(ticket);
         self.push(ticket.id, ticket.class, answer);
@@ -271,7 +271,7 @@ impl Session {
         poller_handle: Arc<PollerHandle>,
         memory: &Arc<ClientMemory>,
     ) -> Arc<Self> {
-        let state = Mutex::new(State::new(cipher.clone(), memory));
+        let state = Mutex::new(SessionState::new(cipher.clone(), memory));
         let heard_at = AtomicU64::new(clock::now());
         let session = Arc::new(Self { number, socket, cipher, poller_handle, heard_at, state });
         memory.register(&session);
@@ -279,7 +279,7 @@ impl Session {
     }
 
     /// Admits a request, or returns the reason for rejecting it.
-    pub(crate) fn begin(&self, id: u64, request: &Op) -> Result<Ticket, Refusal> {
+    pub(crate) fn begin(&self, id: u64, request: &Op) -> Result<Ticket, Rejection> {
         self.reserve_capacity(Ticket {
             id,
             bytes: request.size(),
@@ -291,7 +291,7 @@ impl Session {
     }
 
     /// Admits a control request, or returns the reason for rejecting it.
-    pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
+    pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Rejection> {
         self.reserve_capacity(Ticket {
             id,
             bytes,
@@ -302,8 +302,8 @@ impl Session {
         })
     }
 
-    fn reserve_capacity(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
-        self.state.lock().reserve_capacity(ticket).map(|()| ticket).map_err(Refusal::Busy)
+    fn reserve_capacity(&self, ticket: Ticket) -> Result<Ticket, Rejection> {
+        self.state.lock().reserve_capacity(ticket).map(|()| ticket).map_err(Rejection::Busy)
     }
 
     /// Admits several requests under one lock. Those over the limit are removed from `requests` and their
@@ -316,15 +316,15 @@ impl Session {
         requests.retain(|request| {
             let ticket = ticket_of(request);
             let Err(reason) = state.reserve_capacity(ticket) else { return true };
-            state.push(ticket.id, ticket.class, Reply::Refused(Refusal::Busy(reason)));
+            state.push(ticket.id, ticket.class, Response::Rejected(Rejection::Busy(reason)));
             false
         });
     }
 
     /// Responds to a request that arrived in a control frame. The client poller sends the response.
-    pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
+    pub(crate) fn finish_control(&self, ticket: Ticket, response: Result<ControlResponse, ControlError>) {
         self.state.lock().release_capacity(ticket);
-        self.send_control(&ControlMessage::Reply(ticket.id, reply));
+        self.send_control(&ControlMessage::Response(ticket.id, response));
     }
 
     /// Queues a control frame behind all responses so far. The client poller sends it.
@@ -342,14 +342,14 @@ impl Session {
     }
 
     /// Responds to an admitted request. The client poller sends the response.
-    pub(crate) fn finish(&self, ticket: Ticket, answer: Reply) {
+    pub(crate) fn finish(&self, ticket: Ticket, answer: Response) {
         self.queue(|state| _ = state.finish(ticket, answer));
     }
 
     /// Like [`Session::finish`], for a read. If no other request is in flight, this thread sends the response
     /// itself, so that a lone read does not wait for the client poller to wake up. Returns whether there was room
     /// for the response.
-    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Reply) -> bool {
+    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Response) -> bool {
         let mut state = self.state.lock();
         let has_room = state.finish(ticket, answer);
         if state.requests > 0 {
@@ -378,7 +378,7 @@ impl Session {
                 state.waiting_bytes += bytes;
                 state.waiting.plain.value(ticket.id, found);
             } else {
-                state.finish(*ticket, Reply::Value(hits.to_owned(hit)));
+                state.finish(*ticket, Response::Value(hits.to_owned(hit)));
             }
         }
         for (ticket, hit, age_ns) in &hits.unlocked {
@@ -389,29 +389,29 @@ impl Session {
                 state.waiting_bytes += bytes;
                 state.waiting.plain.unlocked_value(ticket.id, found, *age_ns);
             } else {
-                state.finish(*ticket, Reply::busy(BusyReason::Transport));
+                state.finish(*ticket, Response::busy(BusyReason::Transport));
             }
         }
-        for (ticket, reply) in hits.long_replies {
-            state.finish(ticket, reply);
+        for (ticket, response) in hits.long_responses {
+            state.finish(ticket, response);
         }
     }
 
     /// Rejects an operation that was not admitted. The client poller sends the rejection.
-    pub(crate) fn refuse(&self, id: u64, class: OpClass, refusal: Refusal) {
+    pub(crate) fn reject(&self, id: u64, class: OpClass, rejection: Rejection) {
         self.queue(|state| {
-            state.waiting.push(Envelope::Response { id, class, reply: Reply::Refused(refusal) })
+            state.waiting.push(Envelope::Response { id, class, response: Response::Rejected(rejection) })
         });
     }
 
     /// Runs `add` to queue something, and notifies the client poller.
-    fn queue(&self, add: impl FnOnce(&mut State)) {
+    fn queue(&self, add: impl FnOnce(&mut SessionState)) {
         let mut state = self.state.lock();
         add(&mut state);
         self.notify_poller(state);
     }
 
-    fn notify_poller(&self, mut state: MutexGuard<'_, State>) {
+    fn notify_poller(&self, mut state: MutexGuard<'_, SessionState>) {
         // No poller sends for a session that has ended, so its charge would otherwise never shrink.
         if state.is_ended {
             state.update_charge();
@@ -423,7 +423,7 @@ impl Session {
         }
     }
 
-    /// Admits a request for information about the node. The caller must follow up with [`Session::reply`].
+    /// Admits a request for information about the node. The caller must follow up with [`Session::response`].
     pub(crate) fn begin_info_request(&self) -> Result<(), SessionError> {
         let mut state = self.state.lock();
         state.info_requests += 1;
@@ -433,13 +433,13 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the encoded reply to such a request. `None` means that the reply was too long for a frame.
-    pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
+    /// Sends the encoded response to such a request. `None` means that the response was too long for a frame.
+    pub(crate) fn respond(&self, frame: Option<Vec<u8>>) {
         let mut state = self.state.lock();
         state.waiting.encoded.push(frame);
-        state.info_replies_waiting += 1;
+        state.info_responses_waiting += 1;
         debug_assert!(
-            state.info_replies_waiting <= state.info_requests,
+            state.info_responses_waiting <= state.info_requests,
             "session {} replies without an info request",
             self.number
         );
@@ -461,7 +461,7 @@ impl Session {
                 outgoing = std::mem::take(&mut state.waiting);
                 state.sending_bytes = std::mem::take(&mut state.waiting_bytes);
                 state.sending_count = outgoing.message_count();
-                state.info_requests -= std::mem::take(&mut state.info_replies_waiting);
+                state.info_requests -= std::mem::take(&mut state.info_responses_waiting);
                 if outgoing.is_empty() {
                     break;
                 }

@@ -50,7 +50,7 @@ pub use dial_pool::{DialPool, Dialer};
 pub(crate) use dialer::connect;
 pub use dialer::{DialError, DialSetup};
 pub use floe_core::protocol::hello::{
-    HELLO_LEN, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, REPLY_LEN, RefusalCode,
+    HELLO_LEN, Hello, HelloError, HelloIdentity, HelloKind, HelloResponse, RESPONSE_LEN, RejectionCode,
 };
 pub use floe_directory::peers::PeerStoresError;
 pub use peer_prober::PeerProber;
@@ -61,7 +61,7 @@ use floe_shard::CoreAddr;
 use std::io;
 use std::time::Duration;
 
-/// The total time allowed for one TLS handshake, hello or reply.
+/// The total time allowed for one TLS handshake, hello or response.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stack size of a thread that exchanges hellos. It has to be large enough for a TLS handshake.

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::tls::Keyring;
 use crate::transport::{self, Hello};
 use floe_core::boot_record::BootRecord;
-use floe_core::placement::{ClusterVersion, MetaReply, MetaRequest, Registry};
+use floe_core::placement::{ClusterVersion, MetaRequest, MetaResponse, Registry};
 use floe_core::seam::Failure;
 use floe_directory::notes::{self, REGISTRY_COPY};
 use floe_os::vfs::DataPath;
@@ -73,7 +73,7 @@ pub(crate) fn check_node(
     }
     if peer.release() == ClusterVersion::PREVIOUS {
         match Connector::of_node(keyring).ask_meta(address, &MetaRequest::Gossip(Vec::new(), None), TIMEOUT) {
-            Ok(MetaReply::Gossip(_, Some(copy))) if copy.cluster_version() < ClusterVersion::PREVIOUS => {}
+            Ok(MetaResponse::Gossip(_, Some(copy))) if copy.cluster_version() < ClusterVersion::PREVIOUS => {}
             _ => return Ok(()),
         }
     }

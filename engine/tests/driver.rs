@@ -26,10 +26,10 @@ use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, DriverKind, spawn};
 use floe::mailbox::{Control, Mailbox, Post, Slot};
 use floe_core::metrics::{CoreMetrics, TURN_BOUNDS_NS};
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{BusyReason, Refusal, UnknownReason};
+use floe_shard::request::{BusyReason, Rejection, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId};
 use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use panics::core_panic_aborts_the_process_with_a_report;
@@ -51,12 +51,12 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a test that needs io_uring has to be skipped. If so, prints the reason.
 fn is_skipped() -> bool {
-    let Err(refusal) = driver::probe::check(driver::probe::FOR_RING) else { return false };
+    let Err(rejection) = driver::probe::check(driver::probe::FOR_RING) else { return false };
     let test = std::thread::current();
     // The test harness would hide the output of `eprintln!` in a passing test.
     let _ = writeln!(
         std::io::stderr(),
-        "{}: skipped what needs io_uring: {refusal}",
+        "{}: skipped what needs io_uring: {rejection}",
         test.name().unwrap_or("a test")
     );
     true
@@ -233,7 +233,7 @@ fn disk_calls_work_on_tmpfs(driver: DriverKind) {
 }
 
 fn frame(id: u64) -> seam::OutFrame {
-    let response = Envelope::Response { id, class: OpClass::Shard, reply: Reply::Done };
+    let response = Envelope::Response { id, class: OpClass::Shard, response: Response::Done };
     seam::OutFrame { parts: Envelope::encode(vec![response]) }
 }
 
@@ -333,7 +333,7 @@ impl Script for Server {
         for input in inputs.drain(..) {
             match input {
                 Input::Request { id, request: Op::Write { command, .. }, .. } if &command[..] != b"keep" => {
-                    effects.answers.push((id, Reply::Written { version: id.0 }));
+                    effects.answers.push((id, Response::Written { version: id.0 }));
                 }
                 Input::PeerUp { .. } => effects.events.push(Event::Leader { shard: UP, leader: None }),
                 Input::PeerDown { .. } => effects.events.push(Event::Leader { shard: DOWN, leader: None }),
@@ -363,7 +363,7 @@ fn no_wake_up_from_another_thread_is_lost(driver: DriverKind) {
                 assert!(
                     mailbox.post(Post { request, deadline: 0, park_until: 0, slot: slot.clone() }).is_ok()
                 );
-                assert_matches!(slot.wait(Nanos::MAX), Reply::Written { .. });
+                assert_matches!(slot.wait(Nanos::MAX), Response::Written { .. });
                 if (iteration * 7 + thread) % 97 == 0 {
                     // Pause long enough for the core to go to sleep.
                     std::thread::sleep(Duration::from_micros(300));
@@ -385,11 +385,11 @@ fn requests_are_answered_at_the_request_limit_and_at_shutdown(driver: DriverKind
     let mut node = start(dir.path(), options, Server);
     let kept: Vec<_> = (0..3).map(|_| node.post(write_request(b"keep"))).collect();
     let busy = node.post(write_request(b"keep")).wait(Nanos::MAX);
-    assert_eq!(busy, Reply::Refused(Refusal::Busy(BusyReason::Requests)));
+    assert_eq!(busy, Response::Rejected(Rejection::Busy(BusyReason::Requests)));
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
     for slot in kept {
-        assert_eq!(slot.wait(Nanos::MAX), Reply::Unknown(UnknownReason::ShuttingDown));
+        assert_eq!(slot.wait(Nanos::MAX), Response::Unknown(UnknownReason::ShuttingDown));
     }
     let post = Post { request: write_request(b"late"), deadline: 0, park_until: 0, slot: Slot::new() };
     assert!(node.mailbox.post(post).is_err());
@@ -400,13 +400,13 @@ fn handshake(to: std::net::SocketAddr) -> TcpStream {
     let mut socket = TcpStream::connect(to).unwrap();
     socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     let hello = transport::Hello { has_postscript: true, target: NodeId(2), ..identity(1).hello(0, 0) };
-    let mut reply = [0; transport::REPLY_LEN];
+    let mut response = [0; transport::RESPONSE_LEN];
     for part in [&hello.encode()[..], &hello.postscript()] {
         socket.write_all(part).unwrap();
-        socket.read_exact(&mut reply).unwrap();
+        socket.read_exact(&mut response).unwrap();
     }
-    let reply = transport::HelloReply::parse(&reply).unwrap();
-    assert_matches!(reply, transport::HelloReply::Accepted(_));
+    let response = transport::HelloResponse::parse(&response).unwrap();
+    assert_matches!(response, transport::HelloResponse::Accepted(_));
     socket
 }
 
@@ -437,14 +437,14 @@ fn corrupt_frame_closes_only_its_connection(driver: DriverKind) {
     }
     // A second connection from the same core replaces the first. Wait for the first before opening the second,
     // because connections that are accepted together may reach the core in either order. Each is handed over by its
-    // own thread, after the handshake's reply.
+    // own thread, after the handshake's response.
     let first = handshake(address);
     node.await_connection(UP);
     let second = handshake(address);
     await_closed(first);
     node.await_connection(DOWN);
     node.await_connection(UP);
-    assert_matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Reply::Written { .. });
+    assert_matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Response::Written { .. });
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
     await_closed(second);
@@ -463,7 +463,8 @@ fn flood_frame(id: u64) -> seam::OutFrame {
     let len = [3, 100, 5000, 200_000, 0, 70_000][(id % 6) as usize];
     let data = Bytes::from(vec![id as u8; len]);
     let from = floe_raft::ReplicaId::new(1).unwrap();
-    let chunk = PeerMessage::DumpChunk { shard: ShardId(1), from, to: from, generation: 1, offset: id, data };
+    let chunk =
+        PeerMessage::SnapshotChunk { shard: ShardId(1), from, to: from, generation: 1, offset: id, data };
     codec::encode(&PeerBatch { messages: vec![chunk], ..PeerBatch::default() })
 }
 
@@ -479,7 +480,7 @@ impl Script for Flood {
                 }
                 Input::Frame { body, .. } => {
                     let batch = codec::decode(body).unwrap();
-                    let PeerMessage::DumpChunk { offset, data, .. } = &batch.replicas.messages[0] else {
+                    let PeerMessage::SnapshotChunk { offset, data, .. } = &batch.replicas.messages[0] else {
                         panic!()
                     };
                     self.received += 1;

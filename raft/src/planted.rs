@@ -132,7 +132,7 @@ bugs! {
     /// Followers keep supporting a core that has restarted and no longer leads their shards.
     LeaderRestartIgnored: Cluster,
     /// A snapshot's checksums are not verified.
-    DumpNotChecked: Cluster,
+    SnapshotNotChecked: Cluster,
     /// A removed replica's files are deleted before its tombstone is durable.
     FilesGoneBeforeTombstone: Cluster,
     // --- the write-ahead log

@@ -70,7 +70,7 @@
 //! - A replica sends no message before its first log record is durable. It sends a vote or acknowledges an entry
 //!   only after that vote or entry is durable.
 //! - For each replica, `flushed <= applied <= min(commit, own durable index)`.
-//! - Each request is answered once. `Refused` guarantees that the request has no effect, and `Unknown` means that
+//! - Each request is answered once. `Rejected` guarantees that the request has no effect, and `Unknown` means that
 //!   this core cannot tell.
 //! - The same inputs produce the same outputs.
 
@@ -89,7 +89,7 @@ pub use state::parked_polls::PARKED_NS_MAX;
 pub use state::{output, transaction, watch};
 
 pub use machine::{
-    BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
+    BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_KIND, MEMORY_SNAPSHOT_MAGIC,
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes, state_machine,
 };
@@ -106,20 +106,20 @@ pub use message::command::{
     with_command,
 };
 pub use message::config::MemoryLimits;
-pub use message::config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
+pub use message::config::{BatchLimits, SNAPSHOT_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use message::descriptor::is_pre_split_boundary;
 pub use message::descriptor::{
     BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split,
 };
 pub use message::ids::may_share_shards;
 pub use message::ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
-pub use message::leader_request::{LeaderReply, LeaderRequest};
+pub use message::leader_request::{LeaderRequest, LeaderResponse};
 pub use message::moves::Move;
 pub use message::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 pub use message::record::{Record, ShardState};
 pub use message::request::{
-    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, RequestId, Rest, Row,
-    Seat, UnknownReason, Versioned, ViewId,
+    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Rejection, RequestId, Rest,
+    Row, Seat, UnknownReason, Versioned, ViewId,
 };
 pub use message::split::Split;
 pub use message::status::LeaseSupports;
@@ -131,10 +131,14 @@ pub use multi_raft::repair::{RepairEvent, RepairMessage};
 pub use multi_raft::split::IN_MEMORY_SPLIT_DIVISOR;
 pub use multi_raft::split::SplitLimits;
 pub use replica::FOUNDED_AT;
-pub use state::output::{DumpRead, DumpRemove, DumpSave, Event, Fault, Output, PersistToken, RefusedMessage};
+pub use state::output::{
+    Event, Fault, Output, PersistToken, RejectedMessage, SnapshotRead, SnapshotRemove, SnapshotSave,
+};
 pub use state::peer_cores::CoreHealth;
 pub use state::session::Expiry;
 pub use state::sink::Sink;
-pub use state::snapshot_file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
+pub use state::snapshot_file::{
+    SnapshotError, encode_snapshot, encode_snapshot_with, open_snapshot, open_snapshot_with,
+};
 pub use state::split_event::{Half, SplitEvent};
 pub use state::system_state::Results;

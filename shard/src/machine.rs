@@ -40,7 +40,9 @@ pub use export::Export;
 pub use fetched::Fetched;
 pub use internals::StoreInternals;
 pub use maintenance::{Compacting, Estimate};
-pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
+pub use memory_store::{
+    MEMORY_KIND, MEMORY_SNAPSHOT_MAGIC, MemoryStore, check_command, is_within, only_deletes,
+};
 pub(crate) use row_memory::ROW_OVERHEAD_BYTES;
 pub use row_memory::RowMemory;
 pub use row_tree::RowTree;

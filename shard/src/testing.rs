@@ -7,7 +7,9 @@ use crate::message::query::Query;
 use crate::message::record::Record;
 use crate::message::request::{Answer, Consistency, MemberChange, RequestId};
 use crate::multi_raft::facade::MultiRaft;
-use crate::state::output::{DumpRead, DumpRemove, DumpSave, Event, Output, PersistToken, RefusedMessage};
+use crate::state::output::{
+    Event, Output, PersistToken, RejectedMessage, SnapshotRead, SnapshotRemove, SnapshotSave,
+};
 use crate::state::sink::Sink;
 use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
@@ -54,13 +56,13 @@ pub struct Turns {
     pub sends_after: Vec<(CoreAddr, PeerMessage)>,
     pub answers: Vec<(RequestId, Answer)>,
     pub turned: Vec<ShardId>,
-    pub dump_saves: Vec<DumpSave>,
-    pub dump_reads: Vec<DumpRead>,
-    pub dump_removes: Vec<DumpRemove>,
+    pub snapshot_saves: Vec<SnapshotSave>,
+    pub snapshot_reads: Vec<SnapshotRead>,
+    pub snapshot_removes: Vec<SnapshotRemove>,
     pub jobs: Vec<(u64, Job)>,
     /// The jobs that stage chunks of incoming snapshots.
     pub stagings: Vec<(u64, Job)>,
-    pub refused: Vec<RefusedMessage>,
+    pub refused: Vec<RejectedMessage>,
     /// The remaining events, except for those that only describe activities.
     pub events: Vec<Event>,
 }
@@ -84,21 +86,21 @@ impl Turns {
                 beat.groups.splice(..0, batch.beat.take().into_iter().flat_map(|earlier| earlier.groups));
                 batch.beat = Some(beat);
             }
-            if let Some(mut reply) = beat_reply {
-                reply
+            if let Some(mut response) = beat_reply {
+                response
                     .groups
                     .splice(..0, batch.beat_reply.take().into_iter().flat_map(|earlier| earlier.groups));
-                batch.beat_reply = Some(reply);
+                batch.beat_reply = Some(response);
             }
         }
         for event in output.events {
             match event {
-                Event::SaveSnapshot(save) => self.dump_saves.push(save),
-                Event::ReadSnapshot(read) => self.dump_reads.push(read),
-                Event::RemoveSnapshot(remove) => self.dump_removes.push(remove),
+                Event::SaveSnapshot(save) => self.snapshot_saves.push(save),
+                Event::ReadSnapshot(read) => self.snapshot_reads.push(read),
+                Event::RemoveSnapshot(remove) => self.snapshot_removes.push(remove),
                 Event::Job { token, job, is_long: false } => self.jobs.push((token, job)),
                 Event::Job { token, job, is_long: true } => self.stagings.push((token, job)),
-                Event::Refused(refused) => self.refused.push(refused),
+                Event::Rejected(refused) => self.refused.push(refused),
                 Event::Activity(_) => {}
                 event => self.events.push(event),
             }

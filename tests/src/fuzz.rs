@@ -37,7 +37,7 @@ use floe_shard::request::{Consistency, Query};
 use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::{
     COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Route, Stamp,
-    StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
+    StateMachine, encode_snapshot_with, open_snapshot_with, pre_split, split_head,
 };
 use floe_wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
 use floe_wal::{Record, ShardState};
@@ -307,9 +307,9 @@ fn example_boot_record() -> BootRecord {
 /// Fuzzes a snapshot and a shard descriptor. The snapshot's checksum is not fixed up, because this target checks
 /// that every change to a snapshot is detected.
 pub fn snapshot(bytes: &[u8]) {
-    if let Ok((head, results, body)) = open_dump_with(&Bytes::copy_from_slice(bytes)) {
+    if let Ok((head, results, body)) = open_snapshot_with(&Bytes::copy_from_slice(bytes)) {
         assert_eq!(
-            encode_dump_with(&head, &results.encode(), &body),
+            encode_snapshot_with(&head, &results.encode(), &body),
             bytes,
             "a changed snapshot was accepted"
         );
@@ -333,7 +333,7 @@ fn example_snapshot() -> Vec<u8> {
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };
     let mut results = Results::default();
     results.note(Stamp { handle: 1, number: 3, lowest_open: 2 }, &floe_shard::Answer::Written { version: 8 });
-    encode_dump_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
+    encode_snapshot_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
 }
 
 /// Fuzzes a command of the built-in state machine, as it is sent by a client or stored in the Raft log.

@@ -34,11 +34,11 @@ pub enum StreamFault {
 /// Forwards connections until it is dropped.
 pub struct Proxy {
     address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ProxyState {
     /// Whether each direction is partitioned: first towards the target, then back from it.
     cut: [AtomicBool; 2],
     delay_ms: AtomicU64,
@@ -62,7 +62,7 @@ impl Proxy {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let state = Arc::new(State::default());
+        let state = Arc::new(ProxyState::default());
         let shared = Arc::clone(&state);
         let target = target.to_owned();
         thread::Builder::new().name("proxy".into()).spawn(move || accept_all(&listener, &target, &shared))?;
@@ -122,7 +122,7 @@ impl Drop for Proxy {
     }
 }
 
-fn accept_all(listener: &TcpListener, target: &str, state: &Arc<State>) {
+fn accept_all(listener: &TcpListener, target: &str, state: &Arc<ProxyState>) {
     while !state.closed.load(Ordering::Acquire) {
         let Ok((client, _)) = listener.accept() else {
             thread::sleep(POLL);
@@ -140,7 +140,7 @@ fn accept_all(listener: &TcpListener, target: &str, state: &Arc<State>) {
 }
 
 /// Forwards data in one direction until either end closes the connection or the proxy resets it.
-fn pump(direction: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, state: &State) {
+fn pump(direction: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, state: &ProxyState) {
     // The extra byte leaves room for `StreamFault::Repeated`.
     let mut chunk = vec![0; CHUNK_BYTES + 1];
     let is_current = || state.generation.load(Ordering::Acquire) == generation;

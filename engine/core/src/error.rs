@@ -8,9 +8,9 @@
 //! Programs expect a stopped node to report `Unavailable`, so that case has no variant of its own.
 //! `is_retryable` recognizes it by its text, `NODE_STOPPED`.
 
-use crate::op::{NODE_STOPPED, Reply};
+use crate::op::{NODE_STOPPED, Response};
 use floe_shard::CommandError;
-use floe_shard::request::{BusyReason, Refusal, UnknownReason};
+use floe_shard::request::{BusyReason, Rejection, UnknownReason};
 use std::time::Duration;
 
 /// Why a call that inspects or changes the cluster failed. It is always safe to repeat such a call.
@@ -358,19 +358,19 @@ impl TransferError {
     }
 }
 
-/// Implements `from_refusal` for an error type, from the given match arms followed by the arms that all types
+/// Implements `from_rejection` for an error type, from the given match arms followed by the arms that all types
 /// share.
-macro_rules! from_refusal {
-    ($error:ty: $($refusal:pat => $own:expr,)*) => {
+macro_rules! from_rejection {
+    ($error:ty: $($rejection:pat => $own:expr,)*) => {
         impl $error {
             #[doc(hidden)]
-            pub fn from_refusal(refusal: Refusal) -> Self {
-                match refusal {
-                    $($refusal => $own,)*
-                    Refusal::Busy(reason) => Self::Busy(reason),
-                    Refusal::DeadlinePassed => Self::TimedOut,
-                    Refusal::Denied { reason } => Self::Denied(reason),
-                    Refusal::BadCommand { reason } => Self::Refused(reason),
+            pub fn from_rejection(rejection: Rejection) -> Self {
+                match rejection {
+                    $($rejection => $own,)*
+                    Rejection::Busy(reason) => Self::Busy(reason),
+                    Rejection::DeadlinePassed => Self::TimedOut,
+                    Rejection::Denied { reason } => Self::Denied(reason),
+                    Rejection::BadCommand { reason } => Self::Refused(reason),
                     other => Self::Unavailable(explain(&other)),
                 }
             }
@@ -378,47 +378,47 @@ macro_rules! from_refusal {
     };
 }
 
-from_refusal! { WriteError:
-    Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
-    Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
-    permanent @ Refusal::NotAMember { .. } => Self::Refused(explain(&permanent)),
+from_rejection! { WriteError:
+    Rejection::WrongEpoch { .. } | Rejection::OutOfRange { .. } => Self::Rerouted,
+    Rejection::SpansShards { boundary } => Self::SpansShards { boundary },
+    permanent @ Rejection::NotAMember { .. } => Self::Refused(explain(&permanent)),
 }
-from_refusal! { ReadError:
-    Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
-    Refusal::TooStale { age } => Self::TooStale(age),
-    Refusal::ViewGone => Self::SnapshotGone,
+from_rejection! { ReadError:
+    Rejection::WrongEpoch { .. } | Rejection::OutOfRange { .. } => Self::Rerouted,
+    Rejection::TooStale { age } => Self::TooStale(age),
+    Rejection::ViewGone => Self::SnapshotGone,
 }
-from_refusal! { TransferError:
-    permanent @ Refusal::NotAMember { .. } => Self::Refused(explain(&permanent)),
+from_rejection! { TransferError:
+    permanent @ Rejection::NotAMember { .. } => Self::Refused(explain(&permanent)),
 }
 
-/// Describes a refusal for which the error type has no dedicated variant.
-pub(crate) fn explain(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::NotLeader { leader: Some(leader) } => format!("node {leader} leads the shard"),
-        Refusal::NotLeader { leader: None } => "the shard has no known leader".into(),
-        Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => {
+/// Describes a rejection for which the error type has no dedicated variant.
+pub(crate) fn explain(rejection: &Rejection) -> String {
+    match rejection {
+        Rejection::NotLeader { leader: Some(leader) } => format!("node {leader} leads the shard"),
+        Rejection::NotLeader { leader: None } => "the shard has no known leader".into(),
+        Rejection::NoSuchShard { shard } | Rejection::AskAnother { shard } => {
             format!("no replica of shard {shard} is reachable")
         }
-        Refusal::Overwritten => "the request was dropped by a leader change".into(),
-        Refusal::Stopped => NODE_STOPPED.into(),
-        Refusal::Unavailable { reason } | Refusal::BadCommand { reason } | Refusal::Denied { reason } => {
-            reason.clone()
-        }
-        Refusal::BadChange { reason } => format!("invalid membership change: {reason}"),
-        Refusal::NotAMember { node } => format!("node {node} has no replica of the shard"),
-        Refusal::Busy(reason) => reason.to_string(),
-        Refusal::Merging => "the shard is being merged".into(),
-        Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor } => {
+        Rejection::Overwritten => "the request was dropped by a leader change".into(),
+        Rejection::Stopped => NODE_STOPPED.into(),
+        Rejection::Unavailable { reason }
+        | Rejection::BadCommand { reason }
+        | Rejection::Denied { reason } => reason.clone(),
+        Rejection::BadChange { reason } => format!("invalid membership change: {reason}"),
+        Rejection::NotAMember { node } => format!("node {node} has no replica of the shard"),
+        Rejection::Busy(reason) => reason.to_string(),
+        Rejection::Merging => "the shard is being merged".into(),
+        Rejection::WrongEpoch { descriptor } | Rejection::OutOfRange { descriptor } => {
             format!("shard {} no longer has these keys", descriptor.shard)
         }
-        Refusal::SpansShards { .. } => "a split has put the keys into different shards".into(),
-        Refusal::DeadlinePassed => "the deadline passed".into(),
-        Refusal::TooStale { age } => format!("the replica is {}", describe_age(age)),
-        Refusal::ViewGone => "the view was released".into(),
-        Refusal::Forgotten { .. } => "the shard no longer knows the outcome of an earlier attempt".into(),
-        Refusal::Locked { .. } => "a transaction has locked a key".into(),
-        Refusal::Aborted => "the transaction was aborted".into(),
+        Rejection::SpansShards { .. } => "a split has put the keys into different shards".into(),
+        Rejection::DeadlinePassed => "the deadline passed".into(),
+        Rejection::TooStale { age } => format!("the replica is {}", describe_age(age)),
+        Rejection::ViewGone => "the view was released".into(),
+        Rejection::Forgotten { .. } => "the shard no longer knows the outcome of an earlier attempt".into(),
+        Rejection::Locked { .. } => "a transaction has locked a key".into(),
+        Rejection::Aborted => "the transaction was aborted".into(),
     }
 }
 
@@ -429,16 +429,16 @@ fn describe_age(age: &Option<Duration>) -> String {
     }
 }
 
-/// Converts the reply to a failed read into its error.
-pub fn read_failure(answer: Reply) -> ReadError {
-    failure(answer, ReadError::from_refusal, ReadError::from_unknown)
+/// Converts the response to a failed read into its error.
+pub fn read_failure(answer: Response) -> ReadError {
+    failure(answer, ReadError::from_rejection, ReadError::from_unknown)
 }
 
-/// Converts a reply that is not the kind the caller expected into an error.
-pub fn failure<E>(answer: Reply, refused: fn(Refusal) -> E, unknown: fn(UnknownReason) -> E) -> E {
+/// Converts a response that is not the kind the caller expected into an error.
+pub fn failure<E>(answer: Response, refused: fn(Rejection) -> E, unknown: fn(UnknownReason) -> E) -> E {
     match answer {
-        Reply::Refused(refusal) => refused(refusal),
-        Reply::Unknown(reason) => unknown(reason),
+        Response::Rejected(rejection) => refused(rejection),
+        Response::Unknown(reason) => unknown(reason),
         // Responses from peers are validated on arrival. If a mismatched one gets here anyway, it must not panic
         // the caller's thread.
         _ => unknown(UnknownReason::BadAnswer),

@@ -16,7 +16,7 @@
 //! | [`views`] | the read-only states that a core publishes or holds for readers |
 //! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
 //! | [`protocol`] | the messages between processes, and their encodings |
-//! | [`op`] | requests and their replies |
+//! | [`op`] | requests and their responses |
 //! | [`placement`] | cluster management: the registry, the placement driver, the planner and recovery |
 //!
 //! Each module depends only on those below it in the table. This crate is an internal part of `floe` and has no

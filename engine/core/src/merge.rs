@@ -4,12 +4,12 @@
 //! Both functions run as background tasks and make one short attempt. They do not need to retry, because the
 //! placement driver or the frozen shard's leader starts them again until the merge is done.
 
-use crate::op::Reply;
+use crate::op::Response;
 use crate::placement::{FreezeOutcome, MergeOrder};
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::Position;
 use floe_shard::ownership::{Frozen, MergeRequest};
-use floe_shard::{Descriptor, LeaderRequest, Refusal};
+use floe_shard::{Descriptor, LeaderRequest, Rejection};
 use std::sync::Arc;
 
 /// Asks the right shard to freeze, provided that the left one could absorb it, and records the result in the order.
@@ -31,7 +31,7 @@ pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
     // `BadCommand` is a permanent rejection. After any other failure the placement driver may order the merge
     // again.
     outcome.get_or_init(|| match result {
-        Err(Reply::Refused(Refusal::BadCommand { reason })) => FreezeOutcome::Rejected(reason),
+        Err(Response::Rejected(Rejection::BadCommand { reason })) => FreezeOutcome::Rejected(reason),
         Err(_) => FreezeOutcome::Failed,
         Ok(_) => FreezeOutcome::Frozen,
     });

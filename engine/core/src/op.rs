@@ -1,4 +1,4 @@
-//! [`Op`] is any request that is routed to a shard's leader or to a node, and [`Reply`] is its result.
+//! [`Op`] is any request that is routed to a shard's leader or to a node, and [`Response`] is its result.
 //!
 //! Clients, mailboxes, cores and gateways handle requests only in this form. Between processes they travel in an
 //! [`Envelope`].
@@ -19,12 +19,12 @@ use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
 use floe_shard::watch::{ChangesRequest, WaitPolicy};
 use floe_shard::{
-    Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
-    QueryResult, Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
+    Answer, BusyReason, CommandHead, Consistency, LeaderRequest, LeaderResponse, MemberChange, NodeId, Query,
+    QueryResult, Rejection, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
 };
 use std::sync::Arc;
 
-/// The `Unavailable` reason that stands for [`Refusal::Stopped`] in public errors and on the wire.
+/// The `Unavailable` reason that stands for [`Rejection::Stopped`] in public errors and on the wire.
 pub const NODE_STOPPED: &str =
     "the node has shut down, or its core has failed: open it again, and use a new client";
 
@@ -49,7 +49,7 @@ pub enum Op {
     /// Commits a batch across shards. The node that receives it acts as the coordinator.
     Transact(Arc<Transact>, Option<QueueEntry>),
     /// Takes a snapshot across shards, coordinated by the node that receives it. With a backup's id, the snapshot's
-    /// views are saved as checkpoints. With `accepts_list`, the reply may name a list of the views instead of
+    /// views are saved as checkpoints. With `accepts_list`, the response may name a list of the views instead of
     /// containing them (`transaction/view_list.rs`).
     Snapshot { spans: Vec<Span>, backup: Option<u128>, accepts_list: bool },
     /// A request about the views that the given node holds.
@@ -58,7 +58,7 @@ pub enum Op {
     Meta(Arc<MetaRequest>),
 }
 
-/// The class of an op, which selects the queues and frames that it and its reply use. Only [`OpClass::Shard`]
+/// The class of an op, which selects the queues and frames that it and its response use. Only [`OpClass::Shard`]
 /// preserves order and sheds load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpClass {
@@ -72,7 +72,7 @@ pub enum OpClass {
 
 /// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum Response {
     /// The command was applied, and its keys have this version.
     Written { version: u64 },
     /// The condition at this position did not hold, so nothing was changed.
@@ -83,9 +83,9 @@ pub enum Reply {
     Rows { rows: Vec<Row>, rest: Rest },
     /// The op succeeded and has no result.
     Done,
-    /// The reply to an [`Op::Leader`].
-    Leader(Box<LeaderReply>),
-    /// The reply to a `Resume`, if the shard's writes stayed paused throughout.
+    /// The response to an [`Op::Leader`].
+    Leader(Box<LeaderResponse>),
+    /// The response to a `Resume`, if the shard's writes stayed paused throughout.
     View(Box<HeldView>),
     /// A snapshot's id, and its views in order of their keys.
     Snapshot(Box<(u128, Vec<HeldView>)>),
@@ -94,13 +94,13 @@ pub enum Reply {
     /// The placement driver's final response.
     Meta(Box<MetaResult>),
     /// The op is guaranteed to have had no effect.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The op may have had an effect, or may still have one.
     Unknown(UnknownReason),
 }
 
-/// The result of one step in async code. The error is the reply with which the whole operation ends.
-pub type Outcome<T = Reply> = Result<T, Reply>;
+/// The result of one step in async code. The error is the response with which the whole operation ends.
+pub type Outcome<T = Response> = Result<T, Response>;
 
 impl Op {
     /// The shard that determines which core handles the op.
@@ -243,61 +243,61 @@ impl Op {
             }
     }
 
-    /// Whether a correct node could have given this reply to the op. For example, a faulty node might return rows
+    /// Whether a correct node could have given this response to the op. For example, a faulty node might return rows
     /// that would make a scan skip keys or never end. Outside `OpClass::Shard` the check is loose, because the senders
-    /// of those ops validate their replies themselves.
-    pub fn accepts(&self, reply: &Reply) -> bool {
-        match (self, reply) {
-            (_, Reply::Refused(_) | Reply::Unknown(_))
-            | (Self::Write { .. }, Reply::Written { .. } | Reply::ConditionFailed { .. })
-            | (Self::Read { query: Query::Get { .. }, .. }, Reply::Value(_))
-            | (Self::Query { .. }, Reply::Value(Some(_)))
-            | (Self::TransferLeadership { .. } | Self::ChangeMembers { .. }, Reply::Done) => true,
-            (Self::Write { command, .. }, Reply::Value(Some(_))) => {
+    /// of those ops validate their responses themselves.
+    pub fn accepts(&self, response: &Response) -> bool {
+        match (self, response) {
+            (_, Response::Rejected(_) | Response::Unknown(_))
+            | (Self::Write { .. }, Response::Written { .. } | Response::ConditionFailed { .. })
+            | (Self::Read { query: Query::Get { .. }, .. }, Response::Value(_))
+            | (Self::Query { .. }, Response::Value(Some(_)))
+            | (Self::TransferLeadership { .. } | Self::ChangeMembers { .. }, Response::Done) => true,
+            (Self::Write { command, .. }, Response::Value(Some(_))) => {
                 CommandHead::split(command).is_some_and(|(head, _)| head.wants_reply)
             }
-            (Self::Read { query, .. }, Reply::Rows { rows, rest }) => query.accepts(rows, rest),
-            (Self::Leader(..) | Self::Transact(..), Reply::Written { .. }) => self.has_side_effects(),
-            (_, Reply::Written { .. } | Reply::Value(_) | Reply::Rows { .. }) => false,
+            (Self::Read { query, .. }, Response::Rows { rows, rest }) => query.accepts(rows, rest),
+            (Self::Leader(..) | Self::Transact(..), Response::Written { .. }) => self.has_side_effects(),
+            (_, Response::Written { .. } | Response::Value(_) | Response::Rows { .. }) => false,
             _ => self.class() != OpClass::Shard,
         }
     }
 }
 
-impl Reply {
-    /// Replaces a reply whose kind does not match its op.
+impl Response {
+    /// Replaces a response whose kind does not match its op.
     pub const MISMATCHED: Self = Self::Unknown(UnknownReason::BadAnswer);
 
     pub fn busy(reason: BusyReason) -> Self {
-        Self::Refused(Refusal::Busy(reason))
+        Self::Rejected(Rejection::Busy(reason))
     }
 
-    /// The reply to a transaction's read that a view has served. The pages have no lock.
+    /// The response to a transaction's read that a view has served. The pages have no lock.
     pub fn unlocked_pages(pages: Vec<Page>, age_ns: Nanos) -> Self {
-        Self::Leader(LeaderReply::Pages(Pages { age_ns, ..Pages::without_age(pages) }).into())
+        Self::Leader(LeaderResponse::Pages(Pages { age_ns, ..Pages::without_age(pages) }).into())
     }
 
-    /// Like [`Reply::unlocked_pages`], for one key.
+    /// Like [`Response::unlocked_pages`], for one key.
     pub fn unlocked_row(key: SmallBytes, row: Option<Versioned>, age_ns: Nanos) -> Self {
         Self::unlocked_pages(vec![Page::new(Span::Key(key), false, QueryResult::Value(row))], age_ns)
     }
 
     /// A permanent rejection: repeating the op will not help.
     pub fn bad_command(reason: String) -> Self {
-        Self::Refused(Refusal::BadCommand { reason })
+        Self::Rejected(Rejection::BadCommand { reason })
     }
 
     /// Returns an error if the op was rejected or its outcome is unknown. `Written` becomes `Done`, so the version
     /// is dropped.
     pub fn outcome(self) -> Outcome {
         match self {
-            Self::Refused(_) | Self::Unknown(_) => Err(self),
+            Self::Rejected(_) | Self::Unknown(_) => Err(self),
             Self::Written { .. } => Ok(Self::Done),
-            reply => Ok(reply),
+            response => Ok(response),
         }
     }
 
-    /// The version at which a command was applied, if the reply has it.
+    /// The version at which a command was applied, if the response has it.
     pub fn version(&self) -> Option<u64> {
         if let Self::Written { version } = self { Some(*version) } else { None }
     }
@@ -307,27 +307,27 @@ impl Reply {
         *self == Self::Done || self.version().is_some()
     }
 
-    /// Like [`Reply::outcome`], but `Written` keeps its version, which the keys of a commit's appends contain.
+    /// Like [`Response::outcome`], but `Written` keeps its version, which the keys of a commit's appends contain.
     pub(crate) fn outcome_with_version(self) -> Outcome {
         if self.version().is_some() { Ok(self) } else { self.outcome() }
     }
 
-    /// Extracts the reply to an `Op::Leader`.
-    pub fn into_leader_reply(self) -> Outcome<LeaderReply> {
-        if let Self::Leader(reply) = self.outcome()? { Ok(*reply) } else { Err(Self::MISMATCHED) }
+    /// Extracts the response to an `Op::Leader`.
+    pub fn into_leader_response(self) -> Outcome<LeaderResponse> {
+        if let Self::Leader(response) = self.outcome()? { Ok(*response) } else { Err(Self::MISMATCHED) }
     }
 
     /// Whether the op failed to reach the shard's leader, so that a retry may succeed shortly.
     pub fn is_routing_failure(&self) -> bool {
         matches!(
             self,
-            Self::Refused(
-                Refusal::NotLeader { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }
+            Self::Rejected(
+                Rejection::NotLeader { .. } | Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }
             )
         )
     }
 
-    /// The size of the reply's rows or lists. Other replies count as 0, because they are small and their number is
+    /// The size of the response's rows or lists. Other responses count as 0, because they are small and their number is
     /// bounded by the number of ops.
     #[inline]
     pub fn row_bytes(&self) -> usize {
@@ -336,7 +336,7 @@ impl Reply {
             Self::Rows { rows, .. } => {
                 rows.iter().map(|row| row.key.len() + row.value.value.len() + size_of_val(row)).sum()
             }
-            Self::Leader(reply) => reply.row_bytes(),
+            Self::Leader(response) => response.row_bytes(),
             Self::Snapshot(snapshot) => snapshot.1.iter().map(|view| 32 + view.span.size()).sum(),
             Self::Checkpoints(all) => size_of_val(&all[..]),
             _ => 0,
@@ -353,13 +353,13 @@ impl Reply {
     }
 }
 
-impl From<Outcome> for Reply {
+impl From<Outcome> for Response {
     fn from(outcome: Outcome) -> Self {
-        outcome.unwrap_or_else(|reply| reply)
+        outcome.unwrap_or_else(|response| response)
     }
 }
 
-impl From<Answer> for Reply {
+impl From<Answer> for Response {
     #[inline]
     fn from(answer: Answer) -> Self {
         match answer {
@@ -368,7 +368,7 @@ impl From<Answer> for Reply {
             Answer::Value(value) => Self::Value(value),
             Answer::Rows { rows, rest } => Self::Rows { rows, rest },
             Answer::Done => Self::Done,
-            Answer::Refused(refusal) => Self::Refused(refusal),
+            Answer::Rejected(rejection) => Self::Rejected(rejection),
             Answer::Unknown(reason) => Self::Unknown(reason),
         }
     }

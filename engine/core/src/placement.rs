@@ -16,7 +16,7 @@
 //! # Reports and orders
 //!
 //! Each node reports to the placement driver once per second, and ten times as often while something is moving. If
-//! the node's copy of the registry is out of date, the reply carries the current one. Reports are not written to
+//! the node's copy of the registry is out of date, the response carries the current one. Reports are not written to
 //! the Raft log, so an idle cluster writes nothing.
 //!
 //! The registry contains *orders*, such as "move shard 7's replica from node 3 to node 4". A shard's leader finds
@@ -38,7 +38,7 @@
 //!
 //! # Design notes
 //!
-//! - A move is stored in the registry instead of the shard's descriptor, because the descriptor is a released
+//! - A move is stored in the registry instead of the shard's descriptor, because the descriptor is a stored
 //!   format. The drawback is that a leader whose node has just started needs the meta shard in order to continue a
 //!   move.
 //! - A replica that was removed without noticing has no leader, and says so in its reports. The placement driver
@@ -54,7 +54,7 @@
 //! | `directory` | the newest reported descriptor of each shard |
 //! | `meta_request` | the requests that nodes and operators send |
 //! | `placement_driver` | serves those requests and changes the registry |
-//! | `error` | why it rejects a request |
+//! | `error`, `limits` | why it rejects a request |
 //! | `planner`, `sweep` | finds the moves that repair, drain and rebalance, among the shards that `sweep` selects |
 //! | `leaders`, `slowness` | decides which node should lead each shard |
 //! | `splits`, `range_pin` | decides which shards split next; placement rules for key ranges |
@@ -74,6 +74,7 @@ mod directory;
 mod error;
 mod kept;
 mod leaders;
+mod limits;
 mod merges;
 mod meta_request;
 mod placement_driver;
@@ -90,7 +91,6 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 pub mod ttl;
-mod upgrade;
 mod version;
 
 pub(crate) use cluster_log::ClusterLog;
@@ -99,13 +99,11 @@ pub use cluster_state::{ClusterState, ClusterStateSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub(crate) use error::{MetaShardError, PlacementError};
 pub(crate) use kept::KEPT_PREFIX;
-pub use leaders::Load;
 pub(crate) use merges::FreezeOutcome;
 pub use merges::MergeOrder;
-pub use meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, unpack};
+pub use meta_request::{Change, Load, MetaRequest, MetaResponse, Report, ShardReport, pack, unpack};
 pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
-pub(crate) use registry::MoveRecord;
-pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry};
+pub use registry::{Balance, MemberState, NodeInfo, NodeRecord, Policy, Registry};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
 pub use version::{ClusterFeature, ClusterVersion, VersionError};

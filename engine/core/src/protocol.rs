@@ -4,7 +4,7 @@
 //! the [`incarnations`] that it has recorded, to detect a lost or outdated data directory.
 //!
 //! After that, both ends send frames ([`codec`]). A frame carries either a batch of reads, writes and Raft
-//! messages, or a [`control`] message. Ops and their replies travel in both kinds (`envelope.rs`).
+//! messages, or a [`control`] message. Ops and their responses travel in both kinds (`envelope.rs`).
 
 pub mod codec;
 pub mod control;

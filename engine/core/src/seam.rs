@@ -7,7 +7,7 @@
 //! Effects of different kinds do not depend on each other, so a driver may execute them in any order. Anything that
 //! must wait for a disk operation, such as a vote, is held back inside the core until the operation has completed.
 
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::placement::MergeOrder;
 pub use crate::protocol::codec::OutFrame;
 use crate::protocol::codec::{CodecError, FrameKind};
@@ -15,7 +15,7 @@ use crate::tuning::CoreTuning;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ownership::Frozen;
-use floe_shard::request::{Refusal, RequestId};
+use floe_shard::request::{Rejection, RequestId};
 use floe_shard::transaction::{Checkpoint, TransactionRecovery};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
 use floe_wal::disk::{DiskCalls, DiskResult, OpId};
@@ -175,7 +175,7 @@ pub struct Effects {
     /// Frames with heartbeats or election messages. They are short, and are sent ahead of those in `sends`.
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
     /// Responses for this node's clients.
-    pub answers: Vec<(RequestId, Reply)>,
+    pub answers: Vec<(RequestId, Response)>,
     /// Requests of this node's clients that used an outdated route.
     pub misrouted: Vec<(RequestId, Misrouted)>,
     /// Background work that the node runs for the core.
@@ -207,7 +207,7 @@ pub enum BackgroundTask {
     SaveCheckpointUse,
 }
 
-/// A request that is returned together with its refusal, so that the caller does not need to keep a copy for
+/// A request that is returned together with its rejection, so that the caller does not need to keep a copy for
 /// retries.
 #[derive(Debug)]
 pub struct Misrouted {
@@ -215,8 +215,8 @@ pub struct Misrouted {
     pub request: Op,
     /// When the caller stops waiting.
     pub deadline: Nanos,
-    /// [`Refusal::WrongEpoch`] or [`Refusal::NoSuchShard`].
-    pub refusal: Refusal,
+    /// [`Rejection::WrongEpoch`] or [`Rejection::NoSuchShard`].
+    pub rejection: Rejection,
 }
 
 /// Why a connection is to be closed.

@@ -52,7 +52,7 @@ pub use startup::{boot, settle, start};
 use self::startup::bootstrap::publish_initial_ids;
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::placement::ClusterState;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::tuning::{CoreTuning, Shortcuts};
@@ -64,7 +64,7 @@ use floe_os::space::DiskSpace;
 use floe_os::vfs::Monitor;
 use floe_raft::Nanos;
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::Refusal;
+use floe_shard::request::Rejection;
 use floe_shard::state_machine::StateMachine;
 use floe_shard::{CoreAddr, MemoryStore, MultiRaft, ShardConfig, ShardId, ShardStatus};
 use floe_wal::WalSettings;
@@ -290,9 +290,10 @@ impl Worker {
                 self.early_tuning = Some(tuning);
             }
             (phase, Input::Request { id, .. }) => {
-                effects
-                    .answers
-                    .push((id, Reply::Refused(Refusal::Unavailable { reason: phase.rejection_reason() })));
+                effects.answers.push((
+                    id,
+                    Response::Rejected(Rejection::Unavailable { reason: phase.rejection_reason() }),
+                ));
             }
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk)? {

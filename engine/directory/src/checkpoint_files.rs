@@ -21,7 +21,9 @@ use floe_os::throttled;
 use floe_os::vfs::{DataPath, if_found};
 use floe_raft::if_planted;
 use floe_shard::transaction::Checkpoint;
-use floe_shard::{BadPayload, DumpError, DumpHead, StateMachine, StateView, encode_dump, open_dump};
+use floe_shard::{
+    BadPayload, DumpHead, SnapshotError, StateMachine, StateView, encode_snapshot, open_snapshot,
+};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -46,7 +48,7 @@ enum CheckpointError {
     #[error(transparent)]
     Read(#[from] io::Error),
     #[error(transparent)]
-    Snapshot(#[from] DumpError),
+    Snapshot(#[from] SnapshotError),
     #[error("{0}")]
     Restore(BadPayload),
     #[error(transparent)]
@@ -109,7 +111,7 @@ impl CheckpointFiles {
             .ok_or(CheckpointError::Name)?;
 
         let bytes = path.read()?;
-        let (head, body) = open_dump(&bytes.into())?;
+        let (head, body) = open_snapshot(&bytes.into())?;
         // This comes first, because a tree that has been restored is no longer removed as a stray.
         let checkpoints = &self.cells.views.checkpoints;
         checkpoints.begin(clock::now(), backup, number)?;
@@ -158,7 +160,7 @@ impl CheckpointFiles {
         machine.flush_ended();
 
         self.durable_dirs.ensure(&self.dir)?;
-        let bytes = encode_dump(head, &body.into());
+        let bytes = encode_snapshot(head, &body.into());
         if_planted!(Bug::CheckpointNotSynced => return path.write(&bytes));
         path.write_synced(&bytes)?;
         self.dir.sync()

@@ -5,7 +5,7 @@
 //! and the node reacts in stages:
 //!
 //! - When only the reserve is left, the disk is *short*. Writes other than deletes are rejected
-//!   (`MultiRaft::refuse_growth`), memtables are flushed, and the WAL is truncated as far as possible. Followers
+//!   (`MultiRaft::reject_growth`), memtables are flushed, and the WAL is truncated as far as possible. Followers
 //!   still accept everything that their leaders have accepted.
 //! - At half of the reserve, compactions stop.
 //! - At a quarter of it, the disk is *full*, and nothing more is accepted, not even from leaders.

@@ -79,25 +79,25 @@ fn open(
     range: &KeyRange,
     reporter: &mut Reporter<'_>,
 ) -> Result<(File, Manifest), BackupError> {
-    let refuse = |why| Err(BackupError::Directory { dir: dir.into(), why });
+    let reject = |why| Err(BackupError::Directory { dir: dir.into(), why });
     let lock = files::create_dir(dir).and_then(|()| File::open(dir)).map_err(BackupError::file(dir))?;
     // Ignore other errors, because some file systems do not support locks.
     if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
-        return refuse("is being written by another backup");
+        return reject("is being written by another backup");
     } else if dir.join(MANIFEST).exists() {
-        return refuse("already contains a complete backup: choose a new directory");
+        return reject("already contains a complete backup: choose a new directory");
     }
 
     let (mut manifest, corrupt_file) = match Manifest::read_unfinished(dir)? {
         Some((unfinished, _)) if unfinished.range != *range => {
-            return refuse("contains an unfinished backup of other keys: choose a new directory");
+            return reject("contains an unfinished backup of other keys: choose a new directory");
         }
         Some(unfinished) => unfinished,
         None if files::names_in(dir)?
             .iter()
             .any(|name| name != TEMPORARY_MANIFEST && name != "lost+found") =>
         {
-            return refuse("isn't empty: choose a new directory");
+            return reject("isn't empty: choose a new directory");
         }
         None => (Manifest::new(dir, id, range.clone()), None),
     };

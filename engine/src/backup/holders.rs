@@ -11,14 +11,14 @@ use crate::client::Client;
 use crate::client::scan::ScanOptions;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
-use floe_core::op::{HeldView, HolderRequest, Op, Reply};
+use floe_core::op::{HeldView, HolderRequest, Op, Response};
 use floe_core::placement::{ClusterStatus, NodeState};
 use floe_core::routing::slot::Wait;
 use floe_core::transaction::Caller;
 use floe_core::views::checkpoints::LISTED_MAX;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::{NodeId, Refusal};
+use floe_shard::{NodeId, Rejection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -113,13 +113,13 @@ impl CheckpointHolders {
         let HeldView { node, number, .. } = *checkpoint;
         let why = match self.send_to_node(node, HolderRequest::ListCheckpoints(self.backup)).wait().outcome()
         {
-            Ok(Reply::Checkpoints(all)) => {
+            Ok(Response::Checkpoints(all)) => {
                 let listing =
                     Some(CheckpointListing::new(all)).filter(|all| all.is_durable(number).is_some());
                 return listing.ok_or(BackupError::CheckpointLost(NodeId(node)));
             }
             Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
-            Err(Reply::Refused(Refusal::NotLeader { .. } | Refusal::DeadlinePassed)) => {
+            Err(Response::Rejected(Rejection::NotLeader { .. } | Rejection::DeadlinePassed)) => {
                 "the node does not respond".into()
             }
             Err(failure) => match read_failure(failure) {

@@ -7,12 +7,12 @@ use super::{BackupError, Reporter, layout};
 use crate::client::Client;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
-use floe_core::op::{HeldView, Outcome, Reply};
+use floe_core::op::{HeldView, Outcome, Response};
 use floe_core::routing::task::block_on;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
-use floe_shard::{BusyReason, KeyRange, Refusal};
+use floe_shard::{BusyReason, KeyRange, Rejection};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub(super) fn take_checkpoints(
 
     for shard in &mut shards {
         let span = shard.span.clip(&manifest.range);
-        shard.span = span.ok_or_else(|| read_failure(Reply::MISMATCHED))?.into();
+        shard.span = span.ok_or_else(|| read_failure(Response::MISMATCHED))?.into();
     }
 
     let cluster = reporter.retry(|| client.admin().status().wait())?;
@@ -83,7 +83,7 @@ fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<He
         caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS + bytes as u64 * TIMEOUT_PER_BYTE_NS);
     let request = caller.request_snapshot(vec![manifest.range.clone()], Some(manifest.id), deadline);
     let (_, checkpoints) =
-        block_on(request, deadline).unwrap_or(Err(Reply::Refused(Refusal::DeadlinePassed)))?;
+        block_on(request, deadline).unwrap_or(Err(Response::Rejected(Rejection::DeadlinePassed)))?;
     Ok(checkpoints)
 }
 

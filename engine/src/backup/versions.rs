@@ -12,11 +12,11 @@ use crate::client::Client;
 use crate::error::{ClusterError, ReadError};
 use bytes::Bytes;
 use floe_core::error::read_failure;
-use floe_core::op::{Outcome, Reply};
+use floe_core::op::{Outcome, Response};
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
-use floe_shard::{KeyRange, LeaderReply, LeaderRequest, Refusal};
+use floe_shard::{KeyRange, LeaderRequest, LeaderResponse, Rejection};
 
 /// The size of the jump. It exceeds the versions that five recoveries of the source would skip.
 const VERSION_JUMP: u64 = 10_000_000_000_000;
@@ -63,9 +63,9 @@ async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
             end = shard.range.end.clone();
             caller.port.send_to_leader(shard.route(), LeaderRequest::RaiseVersions(floor), deadline)
         });
-        if asked.await?.1 == Reply::Leader(LeaderReply::Done.into()) {
+        if asked.await?.1 == Response::Leader(LeaderResponse::Done.into()) {
             return Ok(end);
         }
     }
-    Err(Reply::Refused(Refusal::DeadlinePassed))
+    Err(Response::Rejected(Rejection::DeadlinePassed))
 }

@@ -16,9 +16,9 @@ use crate::node_handle::NodeHandle;
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
 use floe_core::bounds::{KeyBounds, half_open};
-use floe_core::op::{NODE_STOPPED, Op, Reply};
+use floe_core::op::{NODE_STOPPED, Op, Response};
 use floe_core::placement::{
-    Change, ClusterStatus, Explanation, MetaReply, MetaRequest, MoveStatus, NodeState, Policy, RangePin,
+    Change, ClusterStatus, Explanation, MetaRequest, MetaResponse, MoveStatus, NodeState, Policy, RangePin,
     StuckOrder,
 };
 use floe_core::protocol::control::{SettingStatus, Tune};
@@ -101,8 +101,8 @@ impl Client {
 impl Admin {
     /// Returns the cluster's nodes, moves in progress, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
-        self.client.ask(MetaRequest::Status, |reply| match reply.into_meta()? {
-            MetaReply::Status(status) => Ok(status),
+        self.client.ask(MetaRequest::Status, |response| match response.into_meta()? {
+            MetaResponse::Status(status) => Ok(status),
             _ => Err(mismatched_response()),
         })
     }
@@ -125,16 +125,16 @@ impl Admin {
 
     /// Reports where a shard's replicas are placed, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply.into_meta()? {
-            MetaReply::Explanation(explanation) => Ok(explanation),
+        self.client.ask(MetaRequest::Explain(shard.0), |response| match response.into_meta()? {
+            MetaResponse::Explanation(explanation) => Ok(explanation),
             _ => Err(mismatched_response()),
         })
     }
 
     /// Returns the moves that would start now under [`Balance::Full`](crate::Balance). This is a dry run.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.client.ask(MetaRequest::Plan, |reply| match reply.into_meta()? {
-            MetaReply::Plan(moves) => Ok(moves),
+        self.client.ask(MetaRequest::Plan, |response| match response.into_meta()? {
+            MetaResponse::Plan(moves) => Ok(moves),
             _ => Err(mismatched_response()),
         })
     }
@@ -144,8 +144,8 @@ impl Admin {
     /// # Errors
     /// [`ClusterError::Refused`] if the contacted node or the meta shard's leader runs a release without this call.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.client.ask(MetaRequest::Stuck, |reply| match reply.into_meta()? {
-            MetaReply::Stuck(orders) => Ok(orders),
+        self.client.ask(MetaRequest::Stuck, |response| match response.into_meta()? {
+            MetaResponse::Stuck(orders) => Ok(orders),
             _ => Err(mismatched_response()),
         })
     }
@@ -314,7 +314,7 @@ impl Admin {
     /// Transfers the leadership of a shard to a node. No data is lost, whatever the outcome.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
         let started = self.client.post_checked(Op::TransferLeadership { shard, to });
-        Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
+        Call::new(started.map_err(TransferError::from_rejection), decide_transfer)
     }
 
     /// Changes the membership of a shard: adds a learner, or promotes, demotes or removes a node's replica.
@@ -340,7 +340,7 @@ impl Admin {
         force: bool,
     ) -> Call<(), WriteError> {
         let started = self.client.post_checked(Op::ChangeMembers { shard, changes: changes.to_vec(), force });
-        Call::new(started.map_err(WriteError::from_refusal), decide_change)
+        Call::new(started.map_err(WriteError::from_rejection), decide_change)
     }
 
     /// Splits a shard so that `key` becomes the first key of a new one.
@@ -487,7 +487,7 @@ impl Admin {
         let spawned = std::thread::Builder::new().name("floe-admin".into()).spawn(move || {
             // The caller may have dropped its future.
             _ = sender.send(work());
-            slot.answer(Reply::Done);
+            slot.answer(Response::Done);
         });
         spawned.map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
         done.await;

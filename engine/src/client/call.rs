@@ -2,7 +2,7 @@
 //! async and the blocking version of a method.
 
 use crate::mailbox::completions::Completion;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::slot::Wait;
 use std::cell::Cell;
 use std::future::Future;
@@ -15,39 +15,39 @@ use std::task::{Context, Poll, Waker};
 /// wait, but does not cancel the request.
 #[must_use = "a call is executed even if it is not awaited, but only awaiting it reveals the outcome"]
 pub struct Call<T, E> {
-    state: State<T, E>,
+    state: CallState<T, E>,
 }
 
-enum State<T, E> {
+enum CallState<T, E> {
     /// The outcome is already known, because the call was rejected at once or was served on the calling thread.
     Known(Result<T, E>),
     /// The response will arrive in a block of completions that is shared with other calls.
-    SharedBlock(Completion, fn(Reply) -> Result<T, E>),
+    SharedBlock(Completion, fn(Response) -> Result<T, E>),
     /// The response will arrive in a slot that belongs to this call alone.
-    OwnSlot(Wait, fn(Reply) -> Result<T, E>),
+    OwnSlot(Wait, fn(Response) -> Result<T, E>),
     /// The outcome has been returned.
     Taken,
 }
 
 impl<T, E> Call<T, E> {
-    pub(crate) fn new(started: Result<Wait, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
+    pub(crate) fn new(started: Result<Wait, E>, decide: fn(Response) -> Result<T, E>) -> Self {
         let state = match started {
-            Ok(wait) => State::OwnSlot(wait, decide),
-            Err(error) => State::Known(Err(error)),
+            Ok(wait) => CallState::OwnSlot(wait, decide),
+            Err(error) => CallState::Known(Err(error)),
         };
         Self { state }
     }
 
-    pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
+    pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Response) -> Result<T, E>) -> Self {
         let state = match started {
-            Ok(completion) => State::SharedBlock(completion, decide),
-            Err(error) => State::Known(Err(error)),
+            Ok(completion) => CallState::SharedBlock(completion, decide),
+            Err(error) => CallState::Known(Err(error)),
         };
         Self { state }
     }
 
     pub(crate) fn known(outcome: T) -> Self {
-        Self { state: State::Known(Ok(outcome)) }
+        Self { state: CallState::Known(Ok(outcome)) }
     }
 
     /// Blocks the calling thread until the call completes. No executor is needed.
@@ -62,10 +62,10 @@ impl<T, E> Call<T, E> {
     /// If the call has already been polled to completion.
     pub fn wait(self) -> Result<T, E> {
         match self.state {
-            State::Known(outcome) => outcome,
-            State::SharedBlock(completion, decide) => decide(completion.wait()),
-            State::OwnSlot(wait, decide) => decide(wait.wait()),
-            State::Taken => panic!("a call was awaited again after it completed"),
+            CallState::Known(outcome) => outcome,
+            CallState::SharedBlock(completion, decide) => decide(completion.wait()),
+            CallState::OwnSlot(wait, decide) => decide(wait.wait()),
+            CallState::Taken => panic!("a call was awaited again after it completed"),
         }
     }
 }
@@ -116,16 +116,18 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.state {
-            State::SharedBlock(completion, decide) => return completion.poll(context.waker()).map(*decide),
-            State::OwnSlot(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
-            State::Known(_) | State::Taken => {}
+            CallState::SharedBlock(completion, decide) => {
+                return completion.poll(context.waker()).map(*decide);
+            }
+            CallState::OwnSlot(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
+            CallState::Known(_) | CallState::Taken => {}
         }
         if should_yield() {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        match std::mem::replace(&mut self.state, State::Taken) {
-            State::Known(outcome) => Poll::Ready(outcome),
+        match std::mem::replace(&mut self.state, CallState::Taken) {
+            CallState::Known(outcome) => Poll::Ready(outcome),
             _ => panic!("a call was awaited again after it completed"),
         }
     }

@@ -248,12 +248,13 @@ impl ConsistencyCheck<'_> {
                 sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - progressed_at) / 4);
             }
             let began_at = clock::now();
-            let replies = nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?;
-            let is_done = replies.iter().all(|(node, reply)| reply.sums.len() >= shards_of[node].len());
-            let bytes_max = replies.values().map(|reply| reply.bytes).max().unwrap_or(0);
-            for (node, reply) in replies {
-                self.report.bytes += reply.bytes;
-                sums.extend(reply.sums.into_iter().map(|sum| ((sum.shard, node), sum)));
+            let responses = nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?;
+            let is_done =
+                responses.iter().all(|(node, response)| response.sums.len() >= shards_of[node].len());
+            let bytes_max = responses.values().map(|response| response.bytes).max().unwrap_or(0);
+            for (node, response) in responses {
+                self.report.bytes += response.bytes;
+                sums.extend(response.sums.into_iter().map(|sum| ((sum.shard, node), sum)));
             }
             (self.progress)(&self.report);
             let due = Duration::from_secs_f64((bytes_max as f64 / rate as f64).min(10.0));

@@ -3,24 +3,24 @@
 use super::{Backend, Call, Client};
 use crate::dispatch::change;
 use crate::error::ClusterError;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::routing::slot::{Slot, Wait};
 
 impl Client {
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.into_meta().map(drop)?))
+        self.ask(MetaRequest::ChangeAt(None, change), |response| Ok(response.into_meta().map(drop)?))
     }
 
     /// Records a version floor in the meta shard. This must happen before any range's versions are raised to it.
     pub(crate) fn record_versions(&self, floor: u64) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::RecordVersions(floor), |reply| Ok(reply.into_meta().map(drop)?))
+        self.ask(MetaRequest::RecordVersions(floor), |response| Ok(response.into_meta().map(drop)?))
     }
 
     pub(super) fn ask<T>(
         &self,
         request: MetaRequest,
-        decide: fn(Reply) -> Result<T, ClusterError>,
+        decide: fn(Response) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
         let slot = Slot::new();
         let deadline = self.deadline();

@@ -68,7 +68,7 @@ pub(super) fn run(
         for ((node, address), so_far) in &mut nodes {
             if !so_far.is_done {
                 match ask(*node, address) {
-                    Ok(reply) => *so_far = reply,
+                    Ok(response) => *so_far = response,
                     Err(denied @ ClusterError::Denied(_)) => return Err(denied),
                     Err(error) => {
                         so_far.failures = vec![error.to_string()];

@@ -2,7 +2,7 @@
 
 use super::{Call, Client, decide_write};
 use crate::error::{WriteError, WriteOutcome};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::once::ClientSession;
 use floe_os::clock::random;
 use floe_shard::{UnknownReason, WriteBatch};
@@ -79,8 +79,8 @@ impl Client {
     }
 }
 
-fn receipt(answer: Reply) -> Result<Receipt, WriteError> {
-    let reply = if let Reply::Value(Some(reply)) = &answer { &reply.value[..] } else { &[] };
-    let sums = reply.as_chunks().0.iter().map(|sum| i64::from_le_bytes(*sum)).collect();
+fn receipt(answer: Response) -> Result<Receipt, WriteError> {
+    let response = if let Response::Value(Some(response)) = &answer { &response.value[..] } else { &[] };
+    let sums = response.as_chunks().0.iter().map(|sum| i64::from_le_bytes(*sum)).collect();
     Ok(Receipt { outcome: decide_write(answer)?, sums })
 }

@@ -4,7 +4,7 @@ use super::{Call, Client, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
 use bytes::Bytes;
 use floe_core::error::read_failure;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::slot::Wait;
 use floe_shard::{CommandError, KEY_BYTES_MAX, Route, VALUE_BYTES_MAX, Versioned};
@@ -88,12 +88,12 @@ impl Client {
         let payload = Bytes::copy_from_slice(payload);
         let request = Op::Query { route, key: key.clone(), payload, consistency: self.consistency };
         self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline))
-            .map_err(ReadError::from_refusal)
+            .map_err(ReadError::from_rejection)
     }
 }
 
-fn decide_execute(answer: Reply) -> Result<Executed, WriteError> {
-    if let Reply::Value(Some(Versioned { version, value })) = answer {
+fn decide_execute(answer: Response) -> Result<Executed, WriteError> {
+    if let Response::Value(Some(Versioned { version, value })) = answer {
         return Ok(Executed { reply: value, version });
     }
     Err(match decide_write(answer)? {
@@ -105,9 +105,9 @@ fn decide_execute(answer: Reply) -> Result<Executed, WriteError> {
     })
 }
 
-fn decide_query(answer: Reply) -> Result<Bytes, ReadError> {
+fn decide_query(answer: Response) -> Result<Bytes, ReadError> {
     match answer {
-        Reply::Value(Some(found)) => Ok(found.value),
+        Response::Value(Some(found)) => Ok(found.value),
         other => Err(read_failure(other)),
     }
 }

@@ -8,11 +8,11 @@ use super::{Call, Client, decide_unconditional};
 use crate::error::{DeleteRangeError, ReadError, WriteError};
 use bytes::Bytes;
 use floe_core::bounds::{KeyBounds, half_open, with_prefix};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::routed_request::RoutingKey;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::Refusal;
+use floe_shard::request::Rejection;
 use floe_shard::{KeyRange, WriteBatch, encode};
 use std::collections::VecDeque;
 use std::future::Future;
@@ -165,10 +165,10 @@ impl Client {
             let command = || encode(WriteBatch::new().delete_range(&range.start, &end), shard.epoch.range);
             let is_deleted =
                 Call::new(self.start_write(shard.shard, RoutingKey::Inside, command), |answer| {
-                    use Refusal::{NoSuchShard, SpansShards, WrongEpoch};
+                    use Rejection::{NoSuchShard, SpansShards, WrongEpoch};
                     match answer {
                         // The route was outdated, and the routing table has been updated from this rejection.
-                        Reply::Refused(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
+                        Response::Rejected(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
                             Ok(false)
                         }
                         answer => decide_unconditional(answer).map(|_| true),

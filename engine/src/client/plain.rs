@@ -7,7 +7,7 @@
 use super::{Backend, Call, Client, decide_unconditional};
 use crate::error::{ReadError, WriteError};
 use bytes::Bytes;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::routing::routed_request::RoutingKey;
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
@@ -42,7 +42,7 @@ impl Client {
                     remote.start_plain(PlainRequest::Write { shard }, self.deadline(), bytes, append)
                 }
             };
-            return Call::shared(started.map_err(WriteError::from_refusal), decide_unconditional);
+            return Call::shared(started.map_err(WriteError::from_rejection), decide_unconditional);
         }
 
         let command = || match value {
@@ -56,7 +56,7 @@ impl Client {
     pub(super) fn start_get<T>(
         &self,
         key: &[u8],
-        decide: fn(Reply) -> Result<T, ReadError>,
+        decide: fn(Response) -> Result<T, ReadError>,
     ) -> Call<T, ReadError> {
         if key.is_empty() {
             return Call::new(Err(CommandError::EmptyKey.into()), decide);
@@ -73,10 +73,10 @@ impl Client {
             let get = PlainRequest::Get { shard, range_epoch, consistency: self.consistency };
             let started =
                 remote.start_plain(get, deadline, key.len(), |buffer| buffer.extend_from_slice(key));
-            return Call::shared(started.map_err(ReadError::from_refusal), decide);
+            return Call::shared(started.map_err(ReadError::from_rejection), decide);
         }
         let request =
             self.read_request(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) }, false);
-        Call::new(self.start_read(request, deadline).map_err(ReadError::from_refusal), decide)
+        Call::new(self.start_read(request, deadline).map_err(ReadError::from_rejection), decide)
     }
 }

@@ -3,8 +3,8 @@
 use super::cluster::mismatched_response;
 use super::{Call, Client};
 use crate::error::{ClusterError, WriteError};
-use floe_core::op::Reply;
-use floe_core::placement::{MetaReply, MetaRequest};
+use floe_core::op::Response;
+use floe_core::placement::{MetaRequest, MetaResponse};
 use floe_core::routing::routing_table::Position;
 use std::collections::BTreeSet;
 
@@ -12,21 +12,21 @@ impl Client {
     pub(super) fn request_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
         // The response is paged by position in the key list, so the keys must be sorted and unique.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
-        self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
-            decide_ranges(reply, "a split is still in progress,")
+        self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |response| {
+            decide_ranges(response, "a split is still in progress,")
         })
     }
 
     pub(super) fn request_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::Merge(None, key.to_vec()), |reply| {
-            decide_ranges(reply, "the merge waits for both shards to have a leader, no move and no locks;")
+        self.ask(MetaRequest::Merge(None, key.to_vec()), |response| {
+            decide_ranges(response, "the merge waits for both shards to have a leader, no move and no locks;")
         })
     }
 
     /// Returns those of the keys that are boundaries at which shards may be merged automatically.
     pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
-        self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |reply| match reply.into_meta()? {
-            MetaReply::Automatic(keys) => Ok(keys),
+        self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |response| match response.into_meta()? {
+            MetaResponse::Automatic(keys) => Ok(keys),
             _ => Err(mismatched_response()),
         })
     }
@@ -34,7 +34,7 @@ impl Client {
     /// Allows shards to be merged automatically at these boundaries.
     #[doc(hidden)]
     pub fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |reply| Ok(reply.into_meta().map(drop)?))
+        self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |response| Ok(response.into_meta().map(drop)?))
     }
 
     /// Builds the error for a batch that crosses a shard boundary. A remote client also looks the boundary up
@@ -46,9 +46,9 @@ impl Client {
 }
 
 /// Converts the response to a split or a merge. `guess` is the likely reason to report if there was no response.
-fn decide_ranges(reply: Reply, guess: &str) -> Result<(), ClusterError> {
-    match reply.into_meta().map_err(ClusterError::from) {
-        Ok(MetaReply::Ranges(..)) => Ok(()),
+fn decide_ranges(response: Response, guess: &str) -> Result<(), ClusterError> {
+    match response.into_meta().map_err(ClusterError::from) {
+        Ok(MetaResponse::Ranges(..)) => Ok(()),
         Ok(_) => Err(mismatched_response()),
         Err(ClusterError::Unanswered(why)) => Err(ClusterError::Unanswered(format!("{guess} or {why}"))),
         Err(error) => Err(error),

@@ -67,7 +67,7 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
 use floe_os::sys::poll::EventFd;
 use floe_raft::Nanos;
-use floe_shard::request::Refusal;
+use floe_shard::request::Rejection;
 use floe_shard::{Descriptor, KeyRange, ShardId};
 use lane::ClientLane;
 use parking_lot::{Condvar, Mutex};
@@ -125,7 +125,7 @@ impl Remote {
         deadline: Nanos,
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
-    ) -> Result<Completion, Refusal> {
+    ) -> Result<Completion, Rejection> {
         self.lane_of(request.shard()).admit(OP_BYTES + bytes, false, |table| {
             let mut payload = table.spare_buffers.take();
             append(&mut payload);
@@ -183,7 +183,7 @@ impl RequestSink for Remote {
     }
 
     /// Queues a request for the most suitable node. The response is delivered to the slot.
-    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Rejection> {
         let lane = self.lane_of(request.shard());
         lane.admit(request.size(), request.is_long_poll(), |table| {
             table.start(Call::Op(Box::new(request), slot), deadline)
@@ -196,7 +196,7 @@ impl RequestSink for Remote {
         bytes: usize,
         deadline: Nanos,
         slot: Arc<Slot>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.lanes[0].admit(bytes, false, |table| {
             table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot })
         })

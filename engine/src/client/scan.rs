@@ -11,7 +11,7 @@ use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::bounds::successor;
 use floe_core::error::read_failure;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::port::{NO_ROOM, NoRoomBackoff};
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::{block_on, yield_now};
@@ -20,7 +20,7 @@ use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
-use floe_shard::request::{Query, Refusal, Rest, Row, UnknownReason};
+use floe_shard::request::{Query, Rejection, Rest, Row, UnknownReason};
 use floe_shard::{Route, ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
@@ -160,9 +160,12 @@ impl Pages {
 
     /// Processes a response and returns its page. `None` means that the caller should ask again, because the route
     /// was outdated, or because the page had only deleted rows and there is still time.
-    fn on_response_until(&mut self, until: Nanos, answer: Reply) -> Option<Result<Vec<Row>, ReadError>> {
+    fn on_response_until(&mut self, until: Nanos, answer: Response) -> Option<Result<Vec<Row>, ReadError>> {
         if self.view.is_none()
-            && matches!(answer, Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
+            && matches!(
+                answer,
+                Response::Rejected(Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. })
+            )
         {
             self.rerouted_until.get_or_insert_with(|| self.client.deadline());
             return None;
@@ -173,7 +176,7 @@ impl Pages {
     }
 
     /// Fetches the next page. A snapshot's page is requested again while its node has no room for the response.
-    async fn fetch_page(&mut self, wait_mode: WaitMode) -> Result<Reply, ReadError> {
+    async fn fetch_page(&mut self, wait_mode: WaitMode) -> Result<Response, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         let mut backoff = NoRoomBackoff::default();
         loop {
@@ -195,7 +198,7 @@ impl Pages {
 
     /// Reads the next page on the calling thread if possible, and otherwise asks a reader thread, a core or a remote
     /// node.
-    async fn fetch_page_once(&mut self, wait_mode: WaitMode, deadline: Nanos) -> Result<Reply, ReadError> {
+    async fn fetch_page_once(&mut self, wait_mode: WaitMode, deadline: Nanos) -> Result<Response, ReadError> {
         if deadline <= clock::now() {
             return Err(ReadError::TimedOut);
         }
@@ -223,7 +226,7 @@ impl Pages {
             }
             return Ok(pending.answer.take().expect("the response was stored before yielding"));
         }
-        let wait = self.client.start_read(request, deadline).map_err(ReadError::from_refusal)?;
+        let wait = self.client.start_read(request, deadline).map_err(ReadError::from_rejection)?;
         pending.slot = Some(wait.slot.clone());
         Call::new(Ok(wait), Ok).outcome(wait_mode).await
     }
@@ -248,11 +251,11 @@ impl Pages {
     }
 
     /// Advances the scan past a response, and returns its rows.
-    fn on_response(&mut self, answer: Reply) -> Result<Vec<Row>, ReadError> {
+    fn on_response(&mut self, answer: Response) -> Result<Vec<Row>, ReadError> {
         let (mut rows, rest) = match answer {
-            Reply::Rows { rows, rest } => (rows, rest),
+            Response::Rows { rows, rest } => (rows, rest),
             other => {
-                if matches!(other, Reply::Refused(Refusal::ViewGone)) {
+                if matches!(other, Response::Rejected(Rejection::ViewGone)) {
                     self.view = None;
                     if let Some(snapshot) = &self.snapshot {
                         snapshot.on_view_gone();
@@ -320,7 +323,7 @@ struct PendingPage<'a> {
     pages: &'a Pages,
     route: Route,
     /// The response, if the page was read on this thread.
-    answer: Option<Reply>,
+    answer: Option<Response>,
     /// Where the response arrives otherwise.
     slot: Option<Arc<Slot>>,
 }
@@ -334,7 +337,7 @@ impl Drop for PendingPage<'_> {
         let client = self.pages.client.clone();
         let route = self.route;
         let release = move |answer| {
-            if let Reply::Rows { rest: Rest::Held(view), .. } = answer {
+            if let Response::Rows { rest: Rest::Held(view), .. } = answer {
                 client.release_view(route, view);
             }
         };
@@ -348,7 +351,7 @@ impl Drop for PendingPage<'_> {
 
 impl Client {
     /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
-    fn read_page_here(&self, request: &Op, wait_mode: WaitMode) -> Option<Reply> {
+    fn read_page_here(&self, request: &Op, wait_mode: WaitMode) -> Option<Response> {
         let Backend::Node(shared) = &self.backend else { return None };
         let page = match wait_mode {
             WaitMode::Async => shared.cells.page_now(request, clock::now),
@@ -429,10 +432,10 @@ mod tests {
         assert_eq!(mailbox.len(), before + 1);
     }
 
-    fn rows(keys: &[&'static str], rest: Rest) -> Reply {
+    fn rows(keys: &[&'static str], rest: Rest) -> Response {
         let value = || Versioned { version: 1, value: Bytes::new() };
         let row = |key: &&'static str| Row { key: Bytes::from_static(key.as_bytes()), value: value() };
-        Reply::Rows { rows: keys.iter().map(row).collect(), rest }
+        Response::Rows { rows: keys.iter().map(row).collect(), rest }
     }
 
     fn take_request(mailbox: &Mailbox) -> (ShardId, Bytes, Option<ViewId>, Post) {
@@ -446,7 +449,7 @@ mod tests {
     type PageRequest = (ShardId, Bytes, Option<ViewId>);
 
     /// Runs a scan against scripted responses, and returns its requests.
-    fn run(shards: u32, options: ScanOptions, answers: Vec<Reply>) -> (Vec<PageRequest>, Vec<Row>) {
+    fn run(shards: u32, options: ScanOptions, answers: Vec<Response>) -> (Vec<PageRequest>, Vec<Row>) {
         let (client, mailbox) = client(shards);
         let mut future = pin!(client.scan(options));
         let mut context = Context::from_waker(Waker::noop());
@@ -484,8 +487,8 @@ mod tests {
         assert_eq!(keys(&found), [b"a", b"b", b"c"]);
     }
 
-    fn place(key: &'static str, rest: Rest) -> Reply {
-        Reply::Rows { rows: vec![Row::place(key.into())], rest }
+    fn place(key: &'static str, rest: Rest) -> Response {
+        Response::Rows { rows: vec![Row::place(key.into())], rest }
     }
 
     #[test]
@@ -525,7 +528,7 @@ mod tests {
 
     #[test]
     fn shard_is_rescanned_from_its_start_if_its_view_expires() {
-        let gone = Reply::Refused(Refusal::ViewGone);
+        let gone = Response::Rejected(Rejection::ViewGone);
         let answers = vec![
             rows(&["a"], Rest::Nothing),
             rows(&["x"], Rest::Held(VIEW)),
@@ -559,9 +562,9 @@ mod tests {
         let none = Bytes::new();
         let behind = Bytes::from_static(b"a\0");
         assert_eq!(next(rows(&["a"], Rest::Held(VIEW))), (none, None, Ok(1)));
-        let late = Reply::Refused(Refusal::DeadlinePassed);
+        let late = Response::Rejected(Rejection::DeadlinePassed);
         assert_eq!(next(late), (behind.clone(), Some(VIEW), Err(ReadError::TimedOut)));
-        let gone = Reply::Refused(Refusal::ViewGone);
+        let gone = Response::Rejected(Rejection::ViewGone);
         assert_eq!(next(gone), (behind.clone(), Some(VIEW), Err(ReadError::SnapshotGone)));
         assert_eq!(next(rows(&["b"], Rest::Nothing)), (behind, None, Ok(1)));
         assert_eq!(pages.next_blocking(), None);
@@ -594,7 +597,7 @@ mod tests {
     #[test]
     fn response_that_is_not_a_page_is_an_error_instead_of_a_panic() {
         let no_rows = rows(&[], Rest::More);
-        for answer in [no_rows, Reply::Value(None), Reply::Written { version: 1 }, Reply::Done] {
+        for answer in [no_rows, Response::Value(None), Response::Written { version: 1 }, Response::Done] {
             let (client, mailbox) = client(1);
             let mut pages = client.pages(ScanOptions::default());
             ask_core(&mut pages, &mailbox);

@@ -1,10 +1,10 @@
 //! Estimates the size of a range, by asking the leader of each of its shards in turn and adding up their estimates.
 
 use floe_core::error::read_failure;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
-use floe_shard::{KeyRange, LeaderReply, LeaderRequest};
+use floe_shard::{KeyRange, LeaderRequest, LeaderResponse};
 
 use super::Client;
 use super::call::WaitMode;
@@ -41,15 +41,15 @@ pub(super) async fn size_of(
                 deadline,
             )
         });
-        let reply = match wait_mode {
+        let response = match wait_mode {
             WaitMode::Async => asked.await,
             WaitMode::Blocking => block_on(asked, deadline).ok_or(ReadError::TimedOut)?,
         };
-        match reply.map_err(read_failure)?.1 {
-            Reply::Leader(reply) if let LeaderReply::Size { bytes, rows } = *reply => {
+        match response.map_err(read_failure)?.1 {
+            Response::Leader(response) if let LeaderResponse::Size { bytes, rows } = *response => {
                 sum = RangeSize { bytes: sum.bytes + bytes, rows: sum.rows + rows }
             }
-            _ => return Err(read_failure(Reply::bad_command("the leader's reply is not a size".into()))),
+            _ => return Err(read_failure(Response::bad_command("the leader's reply is not a size".into()))),
         }
     }
     Ok(sum)

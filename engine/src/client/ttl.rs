@@ -4,9 +4,9 @@ use super::cluster::mismatched_response;
 use super::{Admin, Call, KeyBounds};
 use crate::ClusterError;
 use floe_core::bounds::half_open;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::placement::ttl::{TtlError, TtlRule};
-use floe_core::placement::{MetaReply, MetaRequest};
+use floe_core::placement::{MetaRequest, MetaResponse};
 use std::time::Duration;
 
 impl Admin {
@@ -22,7 +22,7 @@ impl Admin {
     /// The range is empty, the TTL is below 1 s, or the rule would overlap another one. TTLs also require a
     /// built-in store and cluster version 0.4.
     pub fn set_ttl(&self, range: impl KeyBounds, ttl: Option<Duration>) -> Call<(), ClusterError> {
-        let decide = |reply| rules_of(reply).map(drop);
+        let decide = |response| rules_of(response).map(drop);
         let ttl_ns = ttl.map(|ttl| ttl.as_nanos().try_into().unwrap_or(u64::MAX));
         match half_open(&range) {
             Some(range) => self.client.ask(MetaRequest::SetTtl(None, range.into(), ttl_ns), decide),
@@ -40,7 +40,7 @@ impl Admin {
 
     /// Lists the TTL rules in key order.
     pub fn ttls(&self) -> Call<Vec<TtlRule>, ClusterError> {
-        self.client.ask(MetaRequest::Ttls, |reply| Ok(rules_of(reply)?.0))
+        self.client.ask(MetaRequest::Ttls, |response| Ok(rules_of(response)?.0))
     }
 
     /// Blocking version of [`Admin::ttls`].
@@ -54,12 +54,12 @@ impl Admin {
     /// Lists the rules that a recovery of the meta shard has removed. The list is kept until the rules next change.
     #[doc(hidden)]
     pub fn removed_ttls(&self) -> Call<Vec<TtlRule>, ClusterError> {
-        self.client.ask(MetaRequest::Ttls, |reply| Ok(rules_of(reply)?.1))
+        self.client.ask(MetaRequest::Ttls, |response| Ok(rules_of(response)?.1))
     }
 }
 
-fn rules_of(reply: Reply) -> Result<(Vec<TtlRule>, Vec<TtlRule>), ClusterError> {
-    let MetaReply::Ttls(all, removed) = reply.into_meta()? else { return Err(mismatched_response()) };
+fn rules_of(response: Response) -> Result<(Vec<TtlRule>, Vec<TtlRule>), ClusterError> {
+    let MetaResponse::Ttls(all, removed) = response.into_meta()? else { return Err(mismatched_response()) };
     Ok((
         all.iter().map(|(rule, overdue_ns)| rule.to_ttl_rule(*overdue_ns)).collect(),
         removed.iter().map(|rule| rule.to_ttl_rule(0)).collect(),

@@ -31,9 +31,9 @@ impl Settings {
 
     /// Parses the boundaries, and returns them sorted and without duplicates.
     pub(crate) fn boundaries(&self) -> Result<Vec<Vec<u8>>, ConfigError> {
-        let refuse = |reason| ConfigError { field: "boundaries", reason };
+        let reject = |reason| ConfigError { field: "boundaries", reason };
         let invalid_key = |text| {
-            refuse(format!(
+            reject(format!(
                 "\"{text}\" is not a valid key: it needs 1 to {KEY_BYTES_MAX} bytes, and \\ must begin an escape \\xNN"
             ))
         };
@@ -43,7 +43,7 @@ impl Settings {
             .collect::<Result<_, _>>()?;
         match keys.iter().map(|key| 4 + key.len()).sum() {
             ..=BYTES_MAX => Ok(keys.into_iter().collect()),
-            bytes => Err(refuse(format!(
+            bytes => Err(reject(format!(
                 "they take {bytes} bytes, and the limit is {BYTES_MAX}; create the rest with `floe split`"
             ))),
         }

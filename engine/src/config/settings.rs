@@ -149,16 +149,16 @@ impl Settings {
     }
 
     fn validate_node_info(&self) -> Result<(), ConfigError> {
-        let refuse = |field, reason: &str| Err(ConfigError { field, reason: reason.into() });
+        let reject = |field, reason: &str| Err(ConfigError { field, reason: reason.into() });
         let is_label = |label: &str| {
             label.len() <= 64
                 && label.split_once('=').is_some_and(|(name, value)| !name.is_empty() && !value.is_empty())
         };
         if !self.advertise.as_deref().is_none_or(super::has_port) {
-            return refuse("advertise", "must be host:port");
+            return reject("advertise", "must be host:port");
         }
         if self.labels().count() > 6 || !self.labels().all(is_label) {
-            return refuse("labels", "must be up to 6 pairs of up to 64 bytes, such as \"zone=a,rack=3\"");
+            return reject("labels", "must be up to 6 pairs of up to 64 bytes, such as \"zone=a,rack=3\"");
         }
         Ok(())
     }
@@ -356,7 +356,7 @@ impl Setting {
             _ if self.is_budget() => self.assign_budget(settings, value),
             _ => (self.field)(settings).set(value, self.unit),
         };
-        assigned.or_else(|error| self.refuse(error.to_string()))?;
+        assigned.or_else(|error| self.reject(error.to_string()))?;
         settings.config.driver = settings.driver.in_config();
         Ok(())
     }
@@ -364,7 +364,7 @@ impl Setting {
     fn check(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         match (self.field)(settings).number().zip(self.bounds()) {
             Some((number, bounds)) if !self.bounds.contains(&number) => {
-                self.refuse(format!("must be {bounds}"))
+                self.reject(format!("must be {bounds}"))
             }
             _ => Ok(()),
         }
@@ -374,19 +374,19 @@ impl Setting {
         const RESTART: &str =
             "while the node runs: change it in the node's configuration, and restart the node";
         if self.is_auto(settings) {
-            return self.refuse(format!("can't become \"auto\" {RESTART}"));
+            return self.reject(format!("can't become \"auto\" {RESTART}"));
         }
         match self.changes {
             Mutability::LiveUpTo(most) if (self.field)(settings).number() > Some(most) => {
-                self.refuse(format!("can't go above {} {RESTART}", self.unit.print(most)))
+                self.reject(format!("can't go above {} {RESTART}", self.unit.print(most)))
             }
             Mutability::Live | Mutability::LiveUpTo(_) => Ok(()),
-            Mutability::AtStart => self.refuse(format!("can't change {RESTART}")),
-            Mutability::Never => self.refuse("can't change after the node's first start".into()),
+            Mutability::AtStart => self.reject(format!("can't change {RESTART}")),
+            Mutability::Never => self.reject("can't change after the node's first start".into()),
         }
     }
 
-    fn refuse(&self, reason: String) -> Result<(), ConfigError> {
+    fn reject(&self, reason: String) -> Result<(), ConfigError> {
         Err(ConfigError { field: self.name, reason })
     }
 }

@@ -197,11 +197,11 @@ table! {
 
     /// Bytes of a snapshot that a follower fetches at a time; a multiple of 4096. Larger chunks speed up catching up,
     /// but delay other messages.
-    "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
+    "dump.chunk_bytes": [core.shard.snapshot_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
     /// Maximum flushes and snapshots that a core has in progress. A core has one thread for flushes, so they queue
     /// rather than run in parallel. A higher limit keeps that thread busy and frees memory sooner, but competes with
     /// the WAL for the disk. Flushes below 1 MiB and small checkpoints do not count, and run on eight other threads.
-    "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
+    "dump.saves_max": [core.shard.snapshots_in_flight], Count, 1..=64, Live;
 
     /// Size of a WAL's first segment; a multiple of 4096. Each later segment is twice as large, up to
     /// `segment_bytes_max`. A smaller segment is ready sooner, but also fills sooner. A WAL that has seen few writes

@@ -7,63 +7,62 @@
 //! retries with a newer version, and only until its deadline.
 
 use crate::dispatch::RequestSink;
-use floe_core::op::{Op, Reply};
-use floe_core::placement::{MetaReply, MetaRequest};
+use floe_core::op::{Op, Response};
+use floe_core::placement::{MetaRequest, MetaResponse};
 use floe_core::protocol::control::MetaResult;
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
-use floe_shard::Refusal;
+use floe_shard::Rejection;
 use std::sync::Arc;
 
-/// Sends `request`, which initially has no version, and all follow-up requests. `slot` receives the final reply.
+/// Sends `request`, which initially has no version, and all follow-up requests. `slot` receives the final response.
 pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
     let sent_request = request.clone();
     // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
     let weak = Arc::downgrade(sink);
-    let on_reply = Slot::calling(Box::new(move |reply| {
+    let on_response = Slot::calling(Box::new(move |response| {
         let sink = weak.upgrade();
-        let reply = reply.into_meta();
-        match (next(sent_request, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
-            (None, _) => slot.answer(reply.into()),
+        let response = response.into_meta();
+        match (next(sent_request, &response, sink.as_ref().map(|sink| sink.routing_table())), sink) {
+            (None, _) => slot.answer(response.into()),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
-            (Some(_), None) => {
-                slot.answer(Reply::Refused(Refusal::Unavailable { reason: "the client is gone".into() }))
-            }
+            (Some(_), None) => slot
+                .answer(Response::Rejected(Rejection::Unavailable { reason: "the client is gone".into() })),
         }
     }));
-    sink.ask(Op::Meta(request.into()), deadline, on_reply);
+    sink.ask(Op::Meta(request.into()), deadline, on_response);
 }
 
-/// Returns the follow-up request for this reply, or `None` if the reply is final. Also adds the shards that result
+/// Returns the follow-up request for this response, or `None` if the response is final. Also adds the shards that result
 /// from a split or merge to the routing table.
 fn next(
     sent_request: MetaRequest,
-    reply: &MetaResult,
+    response: &MetaResult,
     routing_table: Option<&RoutingTable>,
 ) -> Option<MetaRequest> {
     use MetaRequest::{ChangeAt, SplitAt};
-    match (sent_request, reply) {
-        (ChangeAt(_, change), Ok(MetaReply::Version(version))) => Some(ChangeAt(Some(*version), change)),
-        (MetaRequest::SetTtl(_, span, ttl), Ok(MetaReply::Version(version))) => {
+    match (sent_request, response) {
+        (ChangeAt(_, change), Ok(MetaResponse::Version(version))) => Some(ChangeAt(Some(*version), change)),
+        (MetaRequest::SetTtl(_, span, ttl), Ok(MetaResponse::Version(version))) => {
             Some(MetaRequest::SetTtl(Some(*version), span, ttl))
         }
-        (SplitAt(_, keys), Ok(MetaReply::Version(version))) => Some(SplitAt(Some(*version), keys)),
-        (SplitAt(_, keys), Ok(MetaReply::Ranges(done, shards))) => {
+        (SplitAt(_, keys), Ok(MetaResponse::Version(version))) => Some(SplitAt(Some(*version), keys)),
+        (SplitAt(_, keys), Ok(MetaResponse::Ranges(done, shards))) => {
             if let Some(routing_table) = routing_table {
                 routing_table.learn_encoded(shards);
             }
-            // The reply covers the first `done` keys, or all of them if that is 0.
+            // The response covers the first `done` keys, or all of them if that is 0.
             if *done == 0 {
                 return None;
             }
             let remaining = keys.get(*done as usize..)?;
             Some(SplitAt(None, remaining.to_vec()))
         }
-        (MetaRequest::Merge(_, key), Ok(MetaReply::Shard(shard))) => {
+        (MetaRequest::Merge(_, key), Ok(MetaResponse::Shard(shard))) => {
             Some(MetaRequest::Merge(Some(*shard), key))
         }
-        (MetaRequest::Merge(..), Ok(MetaReply::Ranges(_, merged))) => {
+        (MetaRequest::Merge(..), Ok(MetaResponse::Ranges(_, merged))) => {
             routing_table?.learn_encoded(merged);
             None
         }
@@ -85,7 +84,10 @@ mod tests {
         let routing_table = RoutingTable::blank();
         let shards = pre_split(&[NodeId(1)], 4, 1);
         let page = |done, range: std::ops::Range<usize>| {
-            Ok(MetaReply::Ranges(done, shards[range].iter().map(|shard| shard.encode().to_vec()).collect()))
+            Ok(MetaResponse::Ranges(
+                done,
+                shards[range].iter().map(|shard| shard.encode().to_vec()).collect(),
+            ))
         };
         let rest =
             next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));

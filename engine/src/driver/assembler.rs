@@ -208,7 +208,7 @@ mod tests {
         let data = Bytes::from(vec![number as u8; len]);
         let shard = ShardId(1);
         let generation = 1;
-        let chunk = PeerMessage::DumpChunk { shard, from, to: from, generation, offset: number, data };
+        let chunk = PeerMessage::SnapshotChunk { shard, from, to: from, generation, offset: number, data };
         codec::encode(&PeerBatch { messages: vec![chunk], ..PeerBatch::default() })
     }
 

@@ -23,9 +23,9 @@ pub(crate) fn with_chosen<T>(
     let opened = open(choose(named)?);
     if named.is_none()
         && let Err(OpenError::Spawn(error)) = &opened
-        && let Some(refusal) = error.get_ref().and_then(|cause| cause.downcast_ref::<ProbeError>())
+        && let Some(rejection) = error.get_ref().and_then(|cause| cause.downcast_ref::<ProbeError>())
     {
-        warn_once(&format!("{refusal}. So {ON_EPOLL}"));
+        warn_once(&format!("{rejection}. So {ON_EPOLL}"));
         return open(DriverKind::Epoll);
     }
     opened
@@ -59,7 +59,7 @@ fn decide(
     match named {
         None => Ok(match check(probe::FOR_RING) {
             Ok(()) => (DriverKind::Ring, None),
-            Err(refusal) => (DriverKind::Epoll, Some(format!("{refusal}. So {ON_EPOLL}"))),
+            Err(rejection) => (DriverKind::Epoll, Some(format!("{rejection}. So {ON_EPOLL}"))),
         }),
         Some(DriverKind::Epoll) => Ok((DriverKind::Epoll, None)),
         Some(DriverKind::Glommio) if has_glommio => {

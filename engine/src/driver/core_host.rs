@@ -19,13 +19,13 @@ use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
 use crate::transport::{DialPool, DialSetup, Dialer, HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::seam::{Effects, Event, Input};
 use floe_core::tuning::CoreTuning;
 use floe_os::clock;
 use floe_os::throttled;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Refusal};
+use floe_shard::request::{BusyReason, Rejection};
 use floe_shard::{CoreAddr, LeaderRequest, NodeId, ShardStatus};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -145,7 +145,7 @@ impl CoreHost {
                     self.peers = peers;
                     self.start_dialers();
                 }
-                Control::Status(reply) => self.status_requests.push_back((reply, Vec::new())),
+                Control::Status(response) => self.status_requests.push_back((response, Vec::new())),
                 Control::Tune(tuning) => {
                     self.admission.tune(&tuning);
                     self.mailbox.large_reads.limit(tuning.memory.large_read_bytes);
@@ -191,17 +191,17 @@ impl CoreHost {
     /// Continues the response to the oldest status request. Each turn adds only a part, so that heartbeats are not
     /// delayed by thousands of replicas.
     fn collect_statuses(&mut self) {
-        let Some((reply, mut statuses)) = self.status_requests.pop_front() else { return };
+        let Some((response, mut statuses)) = self.status_requests.pop_front() else { return };
         let last = statuses.last().map(|status: &ShardStatus| status.shard);
         // If the core is not running, drop the sender without a response.
         let Some(mut next) = self.worker.statuses_after(last, STATUSES_MAX) else { return };
         let has_more = next.len() == STATUSES_MAX;
         statuses.append(&mut next);
         if has_more {
-            self.status_requests.push_front((reply, statuses));
+            self.status_requests.push_front((response, statuses));
         } else {
             // The requester may have stopped waiting.
-            let _ = reply.send(statuses);
+            let _ = response.send(statuses);
         }
     }
 
@@ -213,7 +213,7 @@ impl CoreHost {
         if count < offered {
             self.metrics.busy.fetch_add((offered - count) as u64, Ordering::Relaxed);
         }
-        let Some(posting) = posting.keep(count, &Refusal::Busy(BusyReason::Requests)) else { return };
+        let Some(posting) = posting.keep(count, &Rejection::Busy(BusyReason::Requests)) else { return };
         let arrival = Some(self.admission.on_accepted(now, if is_write { count } else { 0 }));
         match posting {
             Posting::One(post) => self.admit_one(post, arrival),
@@ -351,7 +351,7 @@ impl CoreHost {
     fn adjust_admission(&mut self, now: Nanos) {
         for (id, answer) in &self.effects.answers {
             if let Some(arrival) = self.requests.arrival(*id) {
-                self.admission.on_reply(now, arrival, answer);
+                self.admission.on_response(now, arrival, answer);
             }
         }
         let refused = self.admission.adjust_shedding(now, &self.mailbox);
@@ -417,7 +417,7 @@ impl CoreHost {
         self.admission.release_backlog(&mut unstarted);
         for write in unstarted {
             if let Input::Request { id, .. } = write {
-                self.requests.answer(id, Reply::Refused(core_stopped()));
+                self.requests.answer(id, Response::Rejected(core_stopped()));
             }
         }
     }

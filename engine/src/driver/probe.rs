@@ -83,12 +83,12 @@ pub(super) mod tests {
     /// Whether a test that needs io_uring has to be skipped. If so, prints the reason.
     pub fn is_skipped() -> bool {
         use std::io::Write;
-        let Err(refusal) = check(FOR_RING) else { return false };
+        let Err(rejection) = check(FOR_RING) else { return false };
         let test = std::thread::current();
         // The test harness would hide the output of `eprintln!` in a passing test.
         let _ = writeln!(
             io::stderr(),
-            "{}: skipped what needs io_uring: {refusal}",
+            "{}: skipped what needs io_uring: {rejection}",
             test.name().unwrap_or("a test")
         );
         true

@@ -10,7 +10,7 @@
 use crate::mailbox::admission::Arrival;
 use crate::mailbox::writes::WRITES_MAX;
 use crate::mailbox::{Recipient, core_stopped};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::seam::Misrouted;
 use floe_os::throttled;
 use floe_shard::request::{RequestId, UnknownReason};
@@ -94,7 +94,7 @@ impl Requests {
     }
 
     /// Delivers a request's response. A second response to the same request is dropped.
-    pub(super) fn answer(&mut self, id: RequestId, answer: Reply) {
+    pub(super) fn answer(&mut self, id: RequestId, answer: Response) {
         self.end(id, |recipient, place| recipient.receive(place, answer));
     }
 
@@ -134,9 +134,9 @@ impl Drop for Requests {
             let Some(group) = group else { continue };
             // A write may already be in the Raft log, so its outcome is unknown. A read can simply be rejected.
             let answer = if group.has_side_effects {
-                Reply::Unknown(UnknownReason::ShuttingDown)
+                Response::Unknown(UnknownReason::ShuttingDown)
             } else {
-                Reply::Refused(core_stopped())
+                Response::Rejected(core_stopped())
             };
             for offset in (0..u64::BITS).filter(|offset| waiting >> offset & 1 == 1) {
                 group.recipient.receive(group.first + offset, answer.clone());
@@ -148,14 +148,14 @@ impl Drop for Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe_shard::Refusal;
+    use floe_shard::Rejection;
     use parking_lot::Mutex;
 
     #[derive(Default)]
-    struct Recorder(Mutex<Vec<(u32, Reply)>>);
+    struct Recorder(Mutex<Vec<(u32, Response)>>);
 
     impl Recipient for Recorder {
-        fn receive(&self, place: u32, answer: Reply) {
+        fn receive(&self, place: u32, answer: Response) {
             self.0.lock().push((place, answer));
         }
     }
@@ -177,12 +177,12 @@ mod tests {
         assert_eq!(requests.insert(group(&recorder, 7, false), 1).count(), 1);
         assert_eq!(requests.room(), 0);
         for id in writes[1..WRITES_MAX - 1].iter() {
-            requests.answer(*id, Reply::Done);
+            requests.answer(*id, Response::Done);
         }
         recorder.0.lock().clear();
         drop(requests);
-        let unknown = Reply::Unknown(UnknownReason::ShuttingDown);
-        let refused = Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() });
+        let unknown = Response::Unknown(UnknownReason::ShuttingDown);
+        let refused = Response::Rejected(Rejection::Unavailable { reason: "the core has stopped".into() });
         assert_eq!(*recorder.0.lock(), [(100, unknown.clone()), (163, unknown), (7, refused)]);
     }
 
@@ -192,15 +192,15 @@ mod tests {
         let mut requests = Requests::new(2);
         let first = Vec::from_iter(requests.insert(group(&recorder, 0, true), 2));
         for id in [first[1], first[1], first[0]] {
-            requests.answer(id, Reply::Done);
+            requests.answer(id, Response::Done);
         }
         let second = requests.insert(group(&recorder, 5, true), 1).next().unwrap();
-        requests.answer(first[0], Reply::Done);
+        requests.answer(first[0], Response::Done);
         assert_eq!(requests.len(), 1);
-        requests.answer(second, Reply::Written { version: 7 });
+        requests.answer(second, Response::Written { version: 7 });
         assert_eq!(
             *recorder.0.lock(),
-            [(1, Reply::Done), (0, Reply::Done), (5, Reply::Written { version: 7 })]
+            [(1, Response::Done), (0, Response::Done), (5, Response::Written { version: 7 })]
         );
     }
 }

@@ -19,7 +19,7 @@ use crate::error::{ClusterError, OpenError};
 use crate::tls::Keyring;
 use floe_core::boot_record::{BootRecord, Founding};
 use floe_core::placement::{
-    Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaReply, MetaRequest, NodeInfo,
+    Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaRequest, MetaResponse, NodeInfo,
     Policy, Registry,
 };
 use floe_core::seam::Failure;
@@ -222,7 +222,7 @@ fn join(
         for (seed, address) in addresses {
             crate::upgrade::check_node(&address, 0, 0, connector.keyring.clone())?;
             match connector.ask_meta(&address, &meta_request, REQUEST_TIMEOUT) {
-                Ok(MetaReply::Changed(registry)) => {
+                Ok(MetaResponse::Changed(registry)) => {
                     // A saved store id that has booted before belongs to a node whose data this directory lacks.
                     // Join as a new node instead of assuming that identity.
                     let is_saved_store_id = node_info.store != fresh.store;

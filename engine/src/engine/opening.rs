@@ -14,11 +14,11 @@ use std::sync::Arc;
 pub struct Opening {
     /// Replaces the operating system's files.
     file_system: Option<Arc<dyn FileSystem>>,
-    state: Mutex<State>,
+    state: Mutex<OpeningState>,
 }
 
 #[derive(Default)]
-struct State {
+struct OpeningState {
     step: String,
     file_calls: Arc<Monitor>,
     keyring: Option<Arc<Keyring>>,

@@ -16,7 +16,7 @@ use super::gossip::Gossip;
 use crate::client::remote::Connector;
 use crate::config::Config;
 use crate::transport::gateway::Gateway;
-use floe_core::placement::{ClusterState, MetaReply, MetaRequest};
+use floe_core::placement::{ClusterState, MetaRequest, MetaResponse};
 use floe_directory::cluster_notes::ClusterNotes;
 use floe_os::vfs::DataPath;
 use std::io;
@@ -141,7 +141,7 @@ fn swap(
     for address in cluster_state.gossip_targets(pass, (!seeds.is_empty()).then_some(|| resolve(seeds, bound)))
     {
         let (node_infos, copy) = cluster_state.outgoing_gossip();
-        if let Ok(MetaReply::Gossip(node_infos, copy)) =
+        if let Ok(MetaResponse::Gossip(node_infos, copy)) =
             connector.ask_meta(&address, &MetaRequest::Gossip(node_infos, copy), SWAP_EVERY)
         {
             cluster_state.merge_gossip(node_infos, copy);

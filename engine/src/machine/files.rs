@@ -27,7 +27,7 @@ use floe_directory::calls::FlushError;
 use floe_os::clock::random;
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, OpenOptions, if_found};
-use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_dump_with, open_dump_with};
+use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_snapshot_with, open_snapshot_with};
 use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -135,7 +135,7 @@ impl History {
             written?;
             let bytes = visit(&dir, &DataPath::sync)?;
             let name = Bytes::copy_from_slice(flush.as_bytes());
-            next.write_synced(&encode_dump_with(head, results, &name))?;
+            next.write_synced(&encode_snapshot_with(head, results, &name))?;
             // The directories of the history and of the shard may be new too.
             for dir in [history.clone(), history.parent(), history.parent().parent()] {
                 dir.sync()?;
@@ -270,7 +270,7 @@ impl<M: Machine> ShardFiles<M> {
     fn open(&mut self) -> Result<M> {
         let current = self.history.dir()?.join(CURRENT).read()?.into();
         let (head, results, flush) =
-            open_dump_with(&current).map_err(|error| format!("{CURRENT}: {error}"))?;
+            open_snapshot_with(&current).map_err(|error| format!("{CURRENT}: {error}"))?;
         let dir = self.history.dir()?.join(parse_name(&flush)?);
         let mut machine = (self.make)(self.shard);
         self.history.bytes.store(visit(&dir, &|_| Ok(()))?, Ordering::Relaxed);

@@ -7,7 +7,7 @@
 
 use super::files::is_history_name;
 use floe_os::vfs::{DataPath, if_found};
-use floe_shard::open_dump;
+use floe_shard::open_snapshot;
 use std::io;
 
 const MARKER: &str = "whole-snapshots.floe";
@@ -58,6 +58,6 @@ pub(crate) fn check_files(dir: &DataPath, has_files: bool) -> Result<(), FilesEr
 fn names_history(snapshots: &DataPath) -> io::Result<bool> {
     let paths = if_found(snapshots.list())?.unwrap_or_default();
     let short = paths.iter().filter(|path| path.stat().is_ok_and(|stat| stat.len < NAMING_BYTES_MAX));
-    let mut opened = short.filter_map(|path| open_dump(&path.read().ok()?.into()).ok());
+    let mut opened = short.filter_map(|path| open_snapshot(&path.read().ok()?.into()).ok());
     Ok(opened.any(|(_, body)| is_history_name(&body)))
 }

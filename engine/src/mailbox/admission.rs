@@ -34,11 +34,11 @@ use self::backlog::Backlog;
 use self::load_shedder::AdmissionController;
 use self::pacer::WritePacer;
 use super::{Mailbox, Posting};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::seam::Input;
 use floe_core::tuning::CoreTuning;
 use floe_raft::Nanos;
-use floe_shard::{BusyReason, Refusal};
+use floe_shard::{BusyReason, Rejection};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -126,13 +126,13 @@ impl WriteAdmission {
         self.pacer.on_taken(now, self.writes_in_worker(in_flight));
     }
 
-    /// Records the worker's reply to a request.
-    pub(crate) fn on_reply(&mut self, now: Nanos, arrival: Arrival, reply: &Reply) {
-        match reply {
-            Reply::Written { .. } | Reply::ConditionFailed { .. } | Reply::Value(_) => {
+    /// Records the worker's response to a request.
+    pub(crate) fn on_response(&mut self, now: Nanos, arrival: Arrival, response: &Response) {
+        match response {
+            Response::Written { .. } | Response::ConditionFailed { .. } | Response::Value(_) => {
                 self.controller.on_written(now, arrival)
             }
-            Reply::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)) => {
+            Response::Rejected(Rejection::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)) => {
                 self.controller.on_bound_reached(now)
             }
             _ => {}

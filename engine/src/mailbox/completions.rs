@@ -8,8 +8,8 @@
 //! same block, and polling or dropping that call would deadlock.
 
 use crate::mailbox::{Recipient, Rerouter};
-use floe_core::op::Reply;
-use floe_core::protocol::codec::PlainAnswer;
+use floe_core::op::Response;
+use floe_core::protocol::codec::PlainResponse;
 use floe_core::routing::slot::GRACE_NS;
 use floe_core::seam::Misrouted;
 use floe_os::clock;
@@ -33,16 +33,16 @@ enum CompletionState {
     ThreadBlocked,
     Written(u64),
     Value(Option<Versioned>),
-    Other(Box<Reply>),
+    Other(Box<Response>),
     /// The response has been taken, or the call was dropped.
     Closed,
 }
 
 impl CompletionState {
-    fn of(answer: Reply) -> Self {
+    fn of(answer: Response) -> Self {
         match answer {
-            Reply::Written { version } => Self::Written(version),
-            Reply::Value(value) => Self::Value(value),
+            Response::Written { version } => Self::Written(version),
+            Response::Value(value) => Self::Value(value),
             other => Self::Other(Box::new(other)),
         }
     }
@@ -51,13 +51,13 @@ impl CompletionState {
         matches!(self, Self::Empty | Self::Awaited(_) | Self::ThreadBlocked)
     }
 
-    fn take_answer(&mut self) -> Option<Reply> {
+    fn take_answer(&mut self) -> Option<Response> {
         if self.is_open() {
             return None;
         }
         match std::mem::replace(self, Self::Closed) {
-            Self::Written(version) => Some(Reply::Written { version }),
-            Self::Value(value) => Some(Reply::Value(value)),
+            Self::Written(version) => Some(Response::Written { version }),
+            Self::Value(value) => Some(Response::Value(value)),
             Self::Other(answer) => Some(*answer),
             _ => panic!("a call was awaited again after it completed"),
         }
@@ -77,7 +77,7 @@ impl Completions {
     /// before and after the call.
     pub(crate) fn receive_all(
         &self,
-        answers: impl Iterator<Item = (u32, PlainAnswer)>,
+        answers: impl Iterator<Item = (u32, PlainResponse)>,
         wakers: &mut Vec<Waker>,
     ) {
         debug_assert!(wakers.is_empty(), "{} wakers are left from an earlier call", wakers.len());
@@ -87,8 +87,8 @@ impl Completions {
             let place = &mut places[place as usize];
             if place.is_open() {
                 let answered = match answer {
-                    PlainAnswer::Written { version } => CompletionState::Written(version),
-                    PlainAnswer::Value(value) => CompletionState::Value(value),
+                    PlainResponse::Written { version } => CompletionState::Written(version),
+                    PlainResponse::Value(value) => CompletionState::Value(value),
                 };
                 match std::mem::replace(place, answered) {
                     CompletionState::Awaited(waker) => wakers.push(waker),
@@ -109,7 +109,7 @@ impl Completions {
 }
 
 impl Recipient for Completions {
-    fn receive(&self, place: u32, answer: Reply) {
+    fn receive(&self, place: u32, answer: Response) {
         let mut places = self.places.lock();
         let place = &mut places[place as usize];
         if !place.is_open() {
@@ -127,7 +127,7 @@ impl Recipient for Completions {
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         match self.rerouter.upgrade() {
             Some(rerouter) => rerouter.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
-            None => self.receive(place, Reply::Refused(misrouted.refusal)),
+            None => self.receive(place, Response::Rejected(misrouted.rejection)),
         }
     }
 }
@@ -177,7 +177,7 @@ impl Completion {
         self.place
     }
 
-    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Reply> {
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Response> {
         let mut places = self.block.places.lock();
         let place = &mut places[self.place as usize];
         if let Some(answer) = place.take_answer() {
@@ -194,7 +194,7 @@ impl Completion {
     }
 
     /// Blocks until the response arrives or, if it never does, until one second after the deadline.
-    pub(crate) fn wait(mut self) -> Reply {
+    pub(crate) fn wait(mut self) -> Response {
         // This may come to hold a waker. It is declared before the guard so that it is dropped after it.
         let mut before = None;
         let mut places = self.block.places.lock();
@@ -206,7 +206,7 @@ impl Completion {
             }
             let left = self.deadline.saturating_add(GRACE_NS).saturating_sub(clock::now());
             if left == 0 {
-                return Reply::Unknown(UnknownReason::DeadlinePassed);
+                return Response::Unknown(UnknownReason::DeadlinePassed);
             }
             before.get_or_insert_with(|| std::mem::replace(place, CompletionState::ThreadBlocked));
             self.block.arrived.wait_for(&mut places, Duration::from_nanos(left));
@@ -245,11 +245,11 @@ mod tests {
         let places = Vec::from_iter(calls.iter().map(|call| (call.block.clone(), call.place)));
         std::thread::scope(|scope| {
             for (version, call) in (0..).zip(calls) {
-                scope.spawn(move || assert_eq!(call.wait(), Reply::Written { version }));
+                scope.spawn(move || assert_eq!(call.wait(), Response::Written { version }));
             }
             for (version, (block, place)) in places.iter().enumerate().rev() {
-                block.receive(*place, Reply::Written { version: version as u64 });
-                block.receive(*place, Reply::Done);
+                block.receive(*place, Response::Written { version: version as u64 });
+                block.receive(*place, Response::Done);
             }
         });
     }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn blocking_wait_times_out_after_deadline_plus_grace_period() {
         let deadline = clock::now();
-        assert_eq!(calls(1, deadline).remove(0).wait(), Reply::Unknown(UnknownReason::DeadlinePassed));
+        assert_eq!(calls(1, deadline).remove(0).wait(), Response::Unknown(UnknownReason::DeadlinePassed));
         assert!(clock::now() >= deadline + GRACE_NS);
     }
 
@@ -266,7 +266,7 @@ mod tests {
         let mut calls = calls(2, Nanos::MAX);
         let value = Bytes::from(vec![1; 9]);
         let block = calls[0].block.clone();
-        let answer = || Reply::Value(Some(Versioned { version: 1, value: value.clone() }));
+        let answer = || Response::Value(Some(Versioned { version: 1, value: value.clone() }));
         block.receive(0, answer());
         calls.clear();
         block.receive(1, answer());
@@ -285,7 +285,7 @@ mod tests {
         for held in calls {
             assert!(call.poll(&Arc::new(Task(held)).into()).is_pending());
         }
-        call.block.receive(0, Reply::Done);
-        assert_eq!(call.wait(), Reply::Done);
+        call.block.receive(0, Response::Done);
+        assert_eq!(call.wait(), Response::Done);
     }
 }

@@ -3,10 +3,10 @@
 
 use crate::mailbox::Recipient;
 use bytes::Bytes;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_raft::{Nanos, prefetch};
-use floe_shard::{Refusal, ShardId};
+use floe_shard::{Rejection, ShardId};
 use std::sync::Arc;
 
 /// The maximum number of writes in a batch. The core tracks them with one bit each in a `u64`.
@@ -70,9 +70,9 @@ impl Writes {
     }
 
     /// Keeps the first `count` writes and rejects the rest.
-    pub fn refuse_from(&mut self, count: usize, refusal: &Refusal) {
+    pub fn reject_from(&mut self, count: usize, rejection: &Rejection) {
         for place in self.first + count as u32..self.first + self.writes.len() as u32 {
-            self.recipient.receive(place, Reply::Refused(refusal.clone()));
+            self.recipient.receive(place, Response::Rejected(rejection.clone()));
         }
         self.writes.truncate(count);
     }

@@ -11,14 +11,14 @@
 //! A read that fails is forwarded to the shard's core, which handles corrupt files.
 
 use crate::mailbox::{Mailbox, Post};
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::slot::Slot;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_raft::Nanos;
 use floe_shard::StateView;
-use floe_shard::request::{BusyReason, Query, Refusal};
+use floe_shard::request::{BusyReason, Query, Rejection};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,23 +92,23 @@ impl Readers {
         post: Post,
         state: StateView,
         mailbox: &Arc<Mailbox>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let permit = self.acquire_permit(&post)?;
         let mailbox = mailbox.clone();
         let key = permit.key;
         self.threads
             .run(move || permit.read(post, state, &mailbox))
-            .or_else(|reason| self.refuse(key, reason))
+            .or_else(|reason| self.reject(key, reason))
     }
 
-    fn acquire_permit(self: &Arc<Self>, post: &Post) -> Result<ReadPermit, Refusal> {
+    fn acquire_permit(self: &Arc<Self>, post: &Post) -> Result<ReadPermit, Rejection> {
         let mut reads = self.reads.lock();
         if reads.in_flight >= self.reads_max {
-            return Err(Refusal::Busy(BusyReason::Requests));
+            return Err(Rejection::Busy(BusyReason::Requests));
         }
         if !reads.has_watchdog {
             let readers = self.clone();
-            self.watchdog.run(move || readers.watch()).map_err(|reason| Refusal::Unavailable { reason })?;
+            self.watchdog.run(move || readers.watch()).map_err(|reason| Rejection::Unavailable { reason })?;
             reads.has_watchdog = true;
         }
 
@@ -120,9 +120,9 @@ impl Readers {
     }
 
     /// Rejects a read that no thread will run, unless it has already been answered.
-    fn refuse(&self, key: (Nanos, u64), reason: String) -> Result<(), Refusal> {
+    fn reject(&self, key: (Nanos, u64), reason: String) -> Result<(), Rejection> {
         let slot = self.reads.lock().awaited.remove(&key);
-        if slot.is_some() { Err(Refusal::Unavailable { reason }) } else { Ok(()) }
+        if slot.is_some() { Err(Rejection::Unavailable { reason }) } else { Ok(()) }
     }
 
     /// The watchdog's loop. It fails reads at their deadlines, and exits when no caller is waiting.
@@ -136,7 +136,7 @@ impl Readers {
             reads.has_watchdog = keeps_running;
             drop(reads);
             for slot in late.into_values() {
-                slot.answer(Reply::Refused(Refusal::DeadlinePassed));
+                slot.answer(Response::Rejected(Rejection::DeadlinePassed));
             }
             if !keeps_running {
                 return;
@@ -149,7 +149,7 @@ impl Readers {
         self.threads.close();
         let awaited = std::mem::take(&mut self.reads.lock().awaited);
         for slot in awaited.into_values() {
-            slot.answer(Reply::Refused(Refusal::Stopped));
+            slot.answer(Response::Rejected(Rejection::Stopped));
         }
         self.watchdog.close();
     }
@@ -160,8 +160,8 @@ impl ReadPermit {
         let Op::Read { query, .. } = &post.request else { unreachable!("only a read is given a view") };
         let views = &self.readers.cells.views;
         let (answer, _places) = mailbox.large_reads.run(|| match query {
-            _ if clock::now() >= post.deadline => Ok(Reply::Refused(Refusal::DeadlinePassed)),
-            Query::Get { key } => state.view.get(key).map(Reply::Value),
+            _ if clock::now() >= post.deadline => Ok(Response::Rejected(Rejection::DeadlinePassed)),
+            Query::Get { key } => state.view.get(key).map(Response::Value),
             Query::Scan { .. } => {
                 state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page.into()))
             }
@@ -176,7 +176,7 @@ impl ReadPermit {
             Ok(answer) => post.slot.answer(answer),
             Err(_) => {
                 let slot = post.slot.clone();
-                mailbox.post(post).unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
+                mailbox.post(post).unwrap_or_else(|rejection| slot.answer(Response::Rejected(rejection)));
             }
         }
     }
@@ -191,7 +191,7 @@ mod tests {
     use std::sync::{Barrier, RwLock};
 
     const HANG_TIMEOUT_NS: Nanos = 30_000_000_000;
-    const NOTHING: Reply = Reply::Value(None);
+    const NOTHING: Response = Response::Value(None);
 
     /// A view whose gets run this function and find nothing.
     struct Slow<F>(F);
@@ -219,7 +219,7 @@ mod tests {
             Self { readers, mailbox: Arc::new(Mailbox::new(1)), state }
         }
 
-        fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
+        fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Rejection> {
             let query = Query::Get { key: Bytes::from_static(b"a") };
             let consistency = Consistency::Linearizable;
             let request = Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
@@ -230,7 +230,7 @@ mod tests {
         }
     }
 
-    fn answer(slot: &Arc<Slot>) -> Reply {
+    fn answer(slot: &Arc<Slot>) -> Response {
         slot.wait(clock::now() + HANG_TIMEOUT_NS)
     }
 
@@ -252,14 +252,14 @@ mod tests {
         let node = Node::new(THREADS_MAX + 2, || DISK.read().map(drop).map_err(|error| error.to_string()));
         let long_reads = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * HANG_TIMEOUT_NS).unwrap()));
         for _ in 0..2 {
-            assert_eq!(answer(&node.get(1_000_000).unwrap()), Reply::Refused(Refusal::DeadlinePassed));
+            assert_eq!(answer(&node.get(1_000_000).unwrap()), Response::Rejected(Rejection::DeadlinePassed));
         }
-        assert_eq!(node.get(HANG_TIMEOUT_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
+        assert_eq!(node.get(HANG_TIMEOUT_NS).err(), Some(Rejection::Busy(BusyReason::Requests)));
         drop(hanging);
         assert!(long_reads.iter().all(|slot| answer(slot) == NOTHING));
         assert_eq!(answer(&node.get(HANG_TIMEOUT_NS).unwrap()), NOTHING);
         node.readers.close();
-        assert!(matches!(node.get(HANG_TIMEOUT_NS), Err(Refusal::Unavailable { .. })));
+        assert!(matches!(node.get(HANG_TIMEOUT_NS), Err(Rejection::Unavailable { .. })));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_os::vfs::DataPath;
 use floe_raft::{EntryKind, Membership};
-use floe_shard::{Descriptor, DumpError, ShardId, ShardState, open_dump};
+use floe_shard::{Descriptor, ShardId, ShardState, SnapshotError, open_snapshot};
 use floe_store::Corruption;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -76,7 +76,7 @@ pub enum SalvageError {
     Read { path: PathBuf, error: io::Error },
     /// A replica's snapshot is invalid.
     #[error("{}: {error}", path.display())]
-    Snapshot { path: PathBuf, error: DumpError },
+    Snapshot { path: PathBuf, error: SnapshotError },
     /// The store cannot examine or rewrite a replica's SSTables, for this reason.
     #[error("{0}")]
     Tables(String),
@@ -117,7 +117,7 @@ pub fn salvage_directory(
     }
     for shard in blocking {
         let snapshot = replicas.remove(&shard).and_then(|replica| replica.wal_snapshot);
-        let is_needed = snapshot.is_some_and(|snapshot| open_dump(snapshot).is_err());
+        let is_needed = snapshot.is_some_and(|snapshot| open_snapshot(snapshot).is_err());
         found.insert(
             shard,
             if unblocks { Salvaged::WalUnblocked { is_needed } } else { Salvaged::BlocksWal { is_needed } },
@@ -218,7 +218,7 @@ fn salvage_replica(
         Some(snapshot) => snapshot.clone(),
         None => file.read().map_err(|error| SalvageError::Read { path: path.clone(), error })?.into(),
     };
-    let (head, body) = open_dump(&bytes).map_err(|error| SalvageError::Snapshot { path, error })?;
+    let (head, body) = open_snapshot(&bytes).map_err(|error| SalvageError::Snapshot { path, error })?;
 
     let is_only_copy = is_only_member(state, &last_change(state).unwrap_or(head.membership));
 

@@ -4,7 +4,7 @@
 
 use super::Ticket;
 use bytes::Bytes;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::protocol::codec::COPY_BYTES_MAX;
 use floe_raft::Nanos;
 use floe_shard::{Versioned, View};
@@ -29,8 +29,8 @@ pub(crate) struct Hits {
     pub(crate) all: Vec<(Ticket, Hit)>,
     /// The gets of transactions, each with the age of its row.
     pub(super) unlocked: Vec<(Ticket, Hit, Nanos)>,
-    /// The replies to those gets of transactions whose values are too long for a short row.
-    pub(super) long_replies: Vec<(Ticket, Reply)>,
+    /// The responses to those gets of transactions whose values are too long for a short row.
+    pub(super) long_responses: Vec<(Ticket, Response)>,
     values: Vec<u8>,
     /// The size of the values that are not in that buffer.
     owned_bytes: usize,
@@ -42,7 +42,7 @@ impl Hits {
         Self {
             all: Vec::with_capacity(gets),
             unlocked: Vec::new(),
-            long_replies: Vec::new(),
+            long_responses: Vec::new(),
             values,
             owned_bytes: 0,
         }
@@ -72,7 +72,8 @@ impl Hits {
         let row = self.row(&hit);
         let Some(age_ns) = age_of(row.map(|(version, _)| version)) else { return false };
         if row.is_some_and(|(_, value)| value.len() >= COPY_BYTES_MAX) {
-            self.long_replies.push((ticket, Reply::unlocked_row(key.into(), self.to_owned(&hit), age_ns)));
+            self.long_responses
+                .push((ticket, Response::unlocked_row(key.into(), self.to_owned(&hit), age_ns)));
         } else {
             self.unlocked.push((ticket, hit, age_ns));
         }

@@ -44,12 +44,12 @@ pub(crate) struct ClientMemory {
     message_bytes_max: usize,
     frame_bytes_max: usize,
     /// A session's lock may be held while this one is taken, but not the other way around.
-    state: Mutex<State>,
+    state: Mutex<BudgetState>,
     thread: Arc<Pool>,
 }
 
 #[derive(Default)]
-struct State {
+struct BudgetState {
     sessions: BTreeMap<u64, Weak<Session>>,
     frame_bytes: usize,
     /// The sessions whose frames wait for room, and the frames' sizes.
@@ -105,7 +105,7 @@ impl ClientMemory {
         None
     }
 
-    fn fits(&self, state: &State, bytes: usize) -> bool {
+    fn fits(&self, state: &BudgetState, bytes: usize) -> bool {
         state.frame_bytes == 0 || state.frame_bytes + bytes <= self.frame_bytes_max
     }
 
@@ -116,7 +116,7 @@ impl ClientMemory {
         self.start_thread(&mut state);
     }
 
-    fn start_thread(self: &Arc<Self>, state: &mut State) {
+    fn start_thread(self: &Arc<Self>, state: &mut BudgetState) {
         if !state.has_thread {
             let memory = Arc::clone(self);
             // If no thread can be started now, the next shortage tries again.

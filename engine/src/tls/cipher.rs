@@ -19,21 +19,21 @@ const OVERHEAD_BYTES: usize = 256;
 /// Encrypts (*seals*) outgoing bytes and decrypts (*opens*) incoming ones. Each direction of a connection holds a
 /// clone.
 #[derive(Clone)]
-pub struct Cipher(Arc<Mutex<State>>);
+pub struct Cipher(Arc<Mutex<CipherState>>);
 
-struct State {
+struct CipherState {
     tls: Connection,
     /// Why the other end is no longer trusted.
     distrust_reason: Option<TlsError>,
 }
 
 /// A weak reference to a cipher, which does not outlive its connection.
-pub(super) struct WeakCipher(Weak<Mutex<State>>);
+pub(super) struct WeakCipher(Weak<Mutex<CipherState>>);
 
 impl Cipher {
     pub(super) fn new(mut tls: Connection) -> Self {
         tls.set_buffer_limit(None);
-        Self(Arc::new(Mutex::new(State { tls, distrust_reason: None })))
+        Self(Arc::new(Mutex::new(CipherState { tls, distrust_reason: None })))
     }
 
     /// Encrypts a prefix of `parts`, of at most 64 KiB. Returns the number of bytes consumed and the TLS records,
@@ -117,7 +117,7 @@ impl WeakCipher {
     }
 }
 
-impl State {
+impl CipherState {
     fn check(&self) -> Result<(), TlsError> {
         self.distrust_reason.clone().map_or(Ok(()), Err)
     }

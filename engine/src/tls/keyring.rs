@@ -34,10 +34,10 @@ pub struct Keyring {
     node: Option<NodeId>,
     is_required: bool,
     default_role: Role,
-    state: Mutex<State>,
+    state: Mutex<KeyringState>,
 }
 
-struct State {
+struct KeyringState {
     loaded: LoadedCredentials,
     /// The files' metadata from just before they were loaded, so that a change during loading is noticed later.
     stamps: Stamps,
@@ -68,7 +68,7 @@ impl Keyring {
     pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
         let stamps = stamps_of(files);
         let loaded = LoadedCredentials::read(files)?;
-        let state = State {
+        let state = KeyringState {
             loaded,
             stamps,
             unusable: None,
@@ -196,7 +196,7 @@ impl Keyring {
     }
 
     /// Logs a warning if the node's certificate or its CA expires soon.
-    fn maybe_remind(&self, state: &mut State) {
+    fn maybe_remind(&self, state: &mut KeyringState) {
         let status = state.status(self.is_required);
         if status.expires_soon() {
             state.remind_at_s = wall_s() + REMIND_EVERY_S;
@@ -217,7 +217,7 @@ impl Keyring {
         }
     }
 
-    fn reload(&self, state: &mut State, stamps: Stamps) -> Result<(), TlsError> {
+    fn reload(&self, state: &mut KeyringState, stamps: Stamps) -> Result<(), TlsError> {
         let loaded = LoadedCredentials::read(&self.files)?;
         state.refused = self.check_new_certificate(&loaded, &state.loaded)?;
 
@@ -271,7 +271,7 @@ impl Keyring {
     }
 }
 
-impl State {
+impl KeyringState {
     fn status(&self, is_required: bool) -> TlsStatus {
         let Certificate { serial, expires_at, .. } = self.loaded.own.clone();
         let expired = || format!("the certificate has expired on {}: renew it", date(expires_at));

@@ -4,7 +4,7 @@
 use super::channel::{Channel, ChannelError};
 use super::handshakes::{HandshakeSlot, PendingHandshakes, SLOTS_MAX};
 use super::{
-    HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
+    HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloResponse, PeerStores, RejectionCode,
     STACK_BYTES, is_closed_by_peer,
 };
 use crate::mailbox::{Control, Mailbox};
@@ -205,7 +205,7 @@ enum HandshakeError {
     InvalidFinalVerdict(NodeId),
     /// The dialer has rejected this node's hello in its final verdict.
     #[error("{node} core {core} has rejected this node ({code:?}): {text}")]
-    RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
+    RejectedByPeer { node: NodeId, core: u16, code: RejectionCode, text: String },
     /// The peer cannot be recorded durably, for this reason.
     #[error("{0}")]
     NotRecorded(String),
@@ -223,25 +223,25 @@ fn exchange_hellos(
     let holder = shared.maybe_tls_handshake(&mut channel)?;
     let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
     if hello.has_postscript {
-        channel.write(&HelloReply::SendPostscript.encode())?;
+        channel.write(&HelloResponse::SendPostscript.encode())?;
         hello = hello.with_postscript(&channel.read(HELLO_TIMEOUT)?)?;
     }
 
     slot.keep();
     // Authenticate the sender first, because evaluating a hello can have lasting effects.
-    let permit = shared.permit(&hello, holder).map_err(|error| (RefusalCode::Tls, error.to_string()));
+    let permit = shared.permit(&hello, holder).map_err(|error| (RejectionCode::Tls, error.to_string()));
     let (own, permit) = match permit.and_then(|permit| Ok((shared.check_hello(&hello)?, permit))) {
         Ok(taken) => taken,
         Err((code, text)) => {
             shared.maybe_leave_peers();
             // Ignore a write error, so that the reason is logged even if the other end is gone.
-            let _ = channel.write(&HelloReply::Refused { code, text: text.clone() }.encode());
+            let _ = channel.write(&HelloResponse::Refused { code, text: text.clone() }.encode());
             let Hello { node, core, kind, .. } = hello;
             return Err(HandshakeError::Rejected { node, core, kind, text });
         }
     };
 
-    channel.write(&HelloReply::Accepted(own).encode())?;
+    channel.write(&HelloResponse::Accepted(own).encode())?;
     if own.sends_final_verdict(&hello) {
         shared.read_final_verdict(&hello, &mut channel)?;
     }
@@ -268,8 +268,9 @@ impl AcceptorState {
         }
         let Some(keyring) = &self.keyring else {
             let error = HandshakeError::TlsNotConfigured(self.own.node);
-            channel
-                .write(&HelloReply::Refused { code: RefusalCode::Tls, text: error.to_string() }.encode())?;
+            channel.write(
+                &HelloResponse::Refused { code: RejectionCode::Tls, text: error.to_string() }.encode(),
+            )?;
             channel.linger();
             return Err(error);
         };
@@ -296,7 +297,7 @@ impl AcceptorState {
 
     /// Validates a hello. Returns this node's hello if the sender is accepted, and otherwise the reason for
     /// rejecting it.
-    fn check_hello(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
+    fn check_hello(&self, hello: &Hello) -> Result<Hello, (RejectionCode, String)> {
         let reject = |code, text: String| Err((code, text));
         let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
         let is_client = hello.kind == HelloKind::Client;
@@ -306,17 +307,17 @@ impl AcceptorState {
                 cluster_text(hello.cluster),
                 cluster_text(own.cluster)
             );
-            return reject(RefusalCode::WrongCluster, text);
+            return reject(RejectionCode::WrongCluster, text);
         }
         if own.common_version(hello).is_none() {
-            return reject(RefusalCode::Version, own.explain_mismatch(hello));
+            return reject(RejectionCode::Version, own.explain_mismatch(hello));
         }
 
         self.stores.check_not_lost()?;
         if is_client {
             let admitted = match &self.gateway {
                 Some(gateway) => gateway.admit(hello),
-                None => Err((RefusalCode::ManyClients, format!("{} serves no clients", own.node))),
+                None => Err((RejectionCode::ManyClients, format!("{} serves no clients", own.node))),
             };
             return admitted.map(|()| Hello { recovered_at: self.stores.recovered_at(), ..own });
         }
@@ -325,7 +326,7 @@ impl AcceptorState {
         hello.check_target(&own)?;
         if hello.node == own.node {
             return reject(
-                RefusalCode::OwnNode,
+                RejectionCode::OwnNode,
                 format!("this node is {} itself: each node needs a unique id", own.node),
             );
         }
@@ -338,21 +339,21 @@ impl AcceptorState {
                 hello.node,
                 all.join(" ")
             );
-            return reject(RefusalCode::UnknownNode, text);
+            return reject(RejectionCode::UnknownNode, text);
         }
         if hello.node > own.node {
             let text = format!("{} has the lower id, so it is the one that connects", own.node);
-            return reject(RefusalCode::WrongDirection, text);
+            return reject(RejectionCode::WrongDirection, text);
         }
         let Some(mailbox) = self.mailboxes.get(usize::from(hello.target_core)) else {
-            return reject(RefusalCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
+            return reject(RejectionCode::NoSuchCore, format!("{} has {} cores", own.node, own.cores));
         };
         if mailbox.is_closed() {
-            return reject(RefusalCode::NotReady, format!("{} is stopping", own.node));
+            return reject(RejectionCode::NotReady, format!("{} is stopping", own.node));
         }
         // What the hello says about this node's directory counts only if it was meant for this node.
         if hello.target != own.node {
-            return reject(RefusalCode::WrongTarget, format!("the hello does not name {}", own.node));
+            return reject(RejectionCode::WrongTarget, format!("the hello does not name {}", own.node));
         }
         let own = self.stores.introduce(own, hello.node);
         self.stores.judge(&own, hello)?;
@@ -362,10 +363,10 @@ impl AcceptorState {
     /// Reads the dialer's *final verdict*, which accepts or rejects this node's hello.
     fn read_final_verdict(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
-        match HelloReply::parse(&bytes)? {
-            HelloReply::Accepted(_) => Ok(()),
-            HelloReply::SendPostscript => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
-            HelloReply::Refused { code, text } => {
+        match HelloResponse::parse(&bytes)? {
+            HelloResponse::Accepted(_) => Ok(()),
+            HelloResponse::SendPostscript => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
+            HelloResponse::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);
                 self.maybe_leave_peers();
                 Err(HandshakeError::RejectedByPeer { node: hello.node, core: hello.core, code, text })

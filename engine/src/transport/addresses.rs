@@ -3,7 +3,7 @@
 //! The next address is tried as soon as an attempt has failed or has had a 250 ms head start. An attempt succeeds
 //! only when its hello is answered, because the kernel also accepts connections for a process that is hung.
 
-use super::{DialError, RefusalCode, STACK_BYTES};
+use super::{DialError, RejectionCode, STACK_BYTES};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::channel;
@@ -46,7 +46,7 @@ pub(super) fn try_all<T: Send + 'static>(
 /// Ranks errors by how informative they are. A rejection by the intended node beats one by the wrong node, which
 /// beats no response.
 fn informativeness(error: &DialError) -> u8 {
-    use RefusalCode::{OwnNode, WrongCluster, WrongTarget};
+    use RejectionCode::{OwnNode, WrongCluster, WrongTarget};
     match error {
         DialError::Io(..) => 0,
         DialError::Wrong(_) | DialError::Refused(WrongTarget | OwnNode | WrongCluster, _) => 1,
@@ -64,8 +64,8 @@ mod tests {
     #[test]
     fn wrong_addresses_mask_neither_the_intended_node_nor_its_rejection() {
         let attempt = |address: SocketAddr| match address.port() {
-            1 => Err(DialError::Refused(RefusalCode::WrongTarget, String::new())),
-            2 => Err(DialError::Refused(RefusalCode::OtherStore, String::new())),
+            1 => Err(DialError::Refused(RejectionCode::WrongTarget, String::new())),
+            2 => Err(DialError::Refused(RejectionCode::OtherStore, String::new())),
             3 => Err(DialError::Io("connecting", ErrorKind::TimedOut.into())),
             port => Ok(port),
         };
@@ -73,6 +73,6 @@ mod tests {
             try_all(&ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)))[..], attempt)
         };
         assert_matches!(all([1, 2, 3, 4]), Ok(4));
-        assert_matches!(all([1, 2, 1, 3]), Err(DialError::Refused(RefusalCode::OtherStore, _)));
+        assert_matches!(all([1, 2, 1, 3]), Err(DialError::Refused(RejectionCode::OtherStore, _)));
     }
 }

@@ -5,7 +5,7 @@
 //! [`Dialer`], so reconnecting never depends on being able to start a thread.
 
 use super::dialer::{DialError, DialSetup, FailureLog};
-use super::{RefusalCode, STACK_BYTES};
+use super::{RejectionCode, STACK_BYTES};
 use crate::mailbox::{Control, PeerSocket};
 use floe_os::clock;
 use floe_shard::{NodeId, may_share_shards};
@@ -27,7 +27,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The outgoing connections that a node has to establish, and the threads that dial them.
 #[derive(Default)]
 pub struct DialPool {
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     changed: Condvar,
 }
 
@@ -39,7 +39,7 @@ pub struct Dialer {
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     peers: BTreeMap<NodeId, Peer>,
     dialers: u64,
     threads: usize,
@@ -85,7 +85,7 @@ impl DialPool {
         Ok(Dialer { pool: Arc::clone(self), peer, number })
     }
 
-    fn add_thread(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+    fn add_thread(self: &Arc<Self>, state: &mut PoolState) -> io::Result<()> {
         let pool = Arc::clone(self);
         std::thread::Builder::new()
             .name("floe-dial".into())
@@ -120,7 +120,7 @@ impl DialPool {
         state.idle_threads -= 1;
     }
 
-    fn attempt(self: &Arc<Self>, node: NodeId, id: TargetId, state: &mut MutexGuard<'_, State>) {
+    fn attempt(self: &Arc<Self>, node: NodeId, id: TargetId, state: &mut MutexGuard<'_, PoolState>) {
         let setup = state.peers.entry(node).or_default().begin(id);
         state.idle_threads -= 1;
         if state.idle_threads == 0 && state.threads < THREADS_MAX {
@@ -186,7 +186,7 @@ impl Peer {
                     self.targets.remove(&id);
                 }
                 self.failure_log = FailureLog::default();
-                // The reply reveals how many cores the peer has, and therefore which other connections are needed.
+                // The response reveals how many cores the peer has, and therefore which other connections are needed.
                 for other in 0..cores {
                     if is_needed(other) {
                         self.want((number, other), setup);
@@ -194,7 +194,7 @@ impl Peer {
                 }
             }
             // The peer has fewer cores. Dial core 0, which always exists, to learn how many.
-            Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
+            Err(DialError::Refused(RejectionCode::NoSuchCore, _)) if core != 0 => {
                 self.targets.remove(&id);
                 self.want((number, 0), setup);
             }

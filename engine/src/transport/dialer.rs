@@ -2,7 +2,7 @@
 //! on a core (see `dial_pool.rs`).
 
 use super::channel::{Channel, ChannelError};
-use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, RefusalCode, addresses};
+use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloResponse, PeerStores, RejectionCode, addresses};
 use crate::mailbox::{Control, Mailbox, PeerSocket};
 use crate::tls::{Certificate, Holder, Keyring};
 use floe_core::boot_record::cluster_text;
@@ -70,8 +70,8 @@ pub enum DialError {
     Io(&'static str, io::Error),
     /// The other end rejected the connection, for the given reason.
     #[error("rejected ({0:?}): {1}")]
-    Refused(RefusalCode, String),
-    /// The other end is not the expected node, or its reply is not acceptable.
+    Refused(RejectionCode, String),
+    /// The other end is not the expected node, or its response is not acceptable.
     #[error("{0}")]
     Wrong(String),
     /// One end rejected the other's certificate, or does not support TLS.
@@ -106,8 +106,8 @@ impl DialSetup {
             let verdict = self.check(&own, &hello).and_then(|()| stores.record(&hello));
             if own.sends_final_verdict(&hello) {
                 let final_message = match &verdict {
-                    Ok(()) => HelloReply::Accepted(own),
-                    Err((code, text)) => HelloReply::Refused { code: *code, text: text.clone() },
+                    Ok(()) => HelloResponse::Accepted(own),
+                    Err((code, text)) => HelloResponse::Refused { code: *code, text: text.clone() },
                 };
                 channel
                     .write(&final_message.encode())
@@ -125,7 +125,7 @@ impl DialSetup {
     }
 
     fn check(&self, own: &Hello, hello: &Hello) -> Result<(), HelloRejection> {
-        let wrong = |text: String| Err((RefusalCode::WrongTarget, text));
+        let wrong = |text: String| Err((RejectionCode::WrongTarget, text));
         if hello.node != self.peer {
             return wrong(format!("{} responds at this address: check `members`", hello.node));
         }
@@ -140,7 +140,7 @@ impl DialSetup {
             ));
         }
         if own.common_version(hello).is_none() {
-            return Err((RefusalCode::Version, own.explain_mismatch(hello)));
+            return Err((RejectionCode::Version, own.explain_mismatch(hello)));
         }
         self.stores.judge(own, hello)
     }
@@ -166,18 +166,18 @@ fn exchange_hellos(
         Some(keyring) => open_with_tls(address, keyring)?,
         None => (open(address)?, None),
     };
-    let mut reply =
+    let mut response =
         send_hello_part(&mut channel, &Hello { has_postscript: own.target.0 != 0, ..*own }.encode())?;
-    if reply == HelloReply::SendPostscript {
-        reply = send_hello_part(&mut channel, &own.postscript())?;
+    if response == HelloResponse::SendPostscript {
+        response = send_hello_part(&mut channel, &own.postscript())?;
     }
-    match reply {
-        HelloReply::SendPostscript => {
+    match response {
+        HelloResponse::SendPostscript => {
             Err(DialError::Wrong("the other end asks for more than a hello has".into()))
         }
-        HelloReply::Refused { code: RefusalCode::Tls, text } => Err(DialError::Tls(text)),
+        HelloResponse::Refused { code: RejectionCode::Tls, text } => Err(DialError::Tls(text)),
         // Releases before 0.7 only list their protocol versions.
-        HelloReply::Refused { code: code @ RefusalCode::Version, text }
+        HelloResponse::Refused { code: code @ RejectionCode::Version, text }
             if text.contains("speaks protocol") =>
         {
             let oldest = ClusterVersion::PREVIOUS;
@@ -186,8 +186,8 @@ fn exchange_hellos(
                 format!("{text}, so it runs a release before {oldest}: upgrade the cluster"),
             ))
         }
-        HelloReply::Refused { code, text } => Err(DialError::Refused(code, text)),
-        HelloReply::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {
+        HelloResponse::Refused { code, text } => Err(DialError::Refused(code, text)),
+        HelloResponse::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {
             Some(holder) => Err(DialError::Tls(format!(
                 "the certificate of {holder} can't speak as node {}",
                 hello.node.0
@@ -197,12 +197,12 @@ fn exchange_hellos(
     }
 }
 
-/// Sends one part of a hello and waits for the reply.
-fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
+/// Sends one part of a hello and waits for the response.
+fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloResponse, DialError> {
     channel.write(part).map_err(DialError::during("sending a hello"))?;
     let bytes =
         channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the response to a hello"))?;
-    HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))
+    HelloResponse::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))
 }
 
 /// Connects and runs the TLS handshake, and returns the holder of the other end's certificate. If the other end has

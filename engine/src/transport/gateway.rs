@@ -33,7 +33,7 @@ use crate::session::Session;
 use crate::session::client_poller::PollerHandle;
 use crate::session::memory::ClientMemory;
 use crate::tls::Keyring;
-use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
+use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RejectionCode};
 use crate::tuning::Tuner;
 use floe_core::metrics::CoreMetrics;
 use floe_core::placement::ClusterVersion;
@@ -181,9 +181,9 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if there are too many clients.
-    pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RefusalCode, String)> {
+    pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RejectionCode, String)> {
         let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.tuner.clients_max();
-        if has_room { Ok(()) } else { Err((RefusalCode::ManyClients, self.too_many().to_string())) }
+        if has_room { Ok(()) } else { Err((RejectionCode::ManyClients, self.too_many().to_string())) }
     }
 
     fn too_many(&self) -> AdmitError {

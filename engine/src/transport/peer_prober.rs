@@ -5,7 +5,7 @@
 //! rejection.
 
 use super::dialer::connect;
-use super::{DialError, HelloIdentity, PeerStores, RefusalCode, STACK_BYTES};
+use super::{DialError, HelloIdentity, PeerStores, RejectionCode, STACK_BYTES};
 use crate::tls::Keyring;
 use floe_shard::NodeId;
 use std::io;
@@ -61,7 +61,7 @@ fn run(
             let hello = stores.introduce(own.hello(0, 0), *peer);
             match connect(address, &hello, keyring) {
                 // The peer knows this node, and will connect.
-                Err(DialError::Refused(RefusalCode::WrongDirection, _)) => {}
+                Err(DialError::Refused(RejectionCode::WrongDirection, _)) => {}
                 Err(DialError::Refused(code, text)) => {
                     tracing::warn!(
                         peer = peer.0,

@@ -22,7 +22,7 @@
 //! full, a known directory id is enough, because nodes must still be able to connect or no data could ever be
 //! deleted.
 
-use super::{Hello, RefusalCode};
+use super::{Hello, RejectionCode};
 use floe_core::placement::{ClusterState, NodeRecord};
 use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_directory::peers::{self, FILE, PeerStoresError};
@@ -58,7 +58,7 @@ pub struct PeerStores {
     /// A random number that identifies this process's boot.
     start: u32,
     /// The peers that reject this node, with their reasons.
-    refusals: Mutex<BTreeMap<NodeId, String>>,
+    rejections: Mutex<BTreeMap<NodeId, String>>,
     /// The peers that this process has been connected to, each with its last hello.
     met: Mutex<BTreeMap<NodeId, Hello>>,
     /// Provides the node's copy of the registry.
@@ -85,7 +85,7 @@ impl PeerStores {
             is_closed: AtomicBool::new(false),
             // Each `RandomState` is seeded differently, including across processes.
             start: (RandomState::new().hash_one(FILE) as u32).max(1),
-            refusals: Mutex::default(),
+            rejections: Mutex::default(),
             met: Mutex::default(),
             cluster_state: None,
         })
@@ -133,7 +133,7 @@ impl PeerStores {
     /// Fails if this node knows that it was declared lost. Such a node accepts neither peers nor clients.
     pub(super) fn check_not_lost(&self) -> Result<(), HelloRejection> {
         let why = self.cluster_state.as_ref().and_then(|cluster_state| cluster_state.lost_reason());
-        why.map_or(Ok(()), |why| Err((RefusalCode::NotReady, why)))
+        why.map_or(Ok(()), |why| Err((RejectionCode::NotReady, why)))
     }
 
     /// Whether the registry contains a node.
@@ -184,7 +184,7 @@ impl PeerStores {
 
     /// Checks whether this node may connect with the node that sent the hello `peer`. `own` is this node's hello.
     ///
-    /// The caller must ensure that the peer's hello is addressed to this node or is a reply to it, because the
+    /// The caller must ensure that the peer's hello is addressed to this node or is a response to it, because the
     /// check can permanently mark this node's directory as stale.
     ///
     /// # Errors
@@ -194,10 +194,10 @@ impl PeerStores {
             && let Err(why) = cluster_state.check_accepts_release(peer.release())
         {
             cluster_state.on_registry_mismatch(peer.node);
-            return Err((RefusalCode::Version, why.to_string()));
+            return Err((RejectionCode::Version, why.to_string()));
         }
         let verdict = self.incarnations.lock().check_peer(own, peer);
-        if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
+        if let Err((RejectionCode::OwnOlderCopy, text)) = &verdict {
             self.mark_stale(text);
         }
         verdict?;
@@ -206,7 +206,7 @@ impl PeerStores {
             record.map_or(Ok(()), |record| check_against_registry(record, peer))
         };
         let verdict = judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref());
-        if let (Err((RefusalCode::OtherStore, _)), Some(cluster_state)) = (&verdict, &self.cluster_state) {
+        if let (Err((RejectionCode::OtherStore, _)), Some(cluster_state)) = (&verdict, &self.cluster_state) {
             cluster_state.on_registry_mismatch(peer.node);
         }
         verdict
@@ -217,7 +217,7 @@ impl PeerStores {
     /// # Errors
     /// Fails if the record cannot be written, in which case the peer must not be connected.
     pub fn record(&self, peer: &Hello) -> Result<(), HelloRejection> {
-        self.refusals.lock().remove(&peer.node);
+        self.rejections.lock().remove(&peer.node);
         self.met.lock().insert(peer.node, *peer);
         if let Some(cluster_state) = &self.cluster_state {
             cluster_state.on_hello(peer.node, peer.release());
@@ -239,7 +239,7 @@ impl PeerStores {
                 Ok(())
             }
             recorded => recorded.map_err(|error| {
-                (RefusalCode::NotReady, format!("can't record the directory id of {}: {error}", peer.node))
+                (RejectionCode::NotReady, format!("can't record the directory id of {}: {error}", peer.node))
             }),
         }
     }
@@ -250,11 +250,11 @@ impl PeerStores {
     }
 
     /// Records that a peer has rejected this node.
-    pub fn refused(&self, by: NodeId, code: RefusalCode, text: &str) {
+    pub fn refused(&self, by: NodeId, code: RejectionCode, text: &str) {
         match code {
-            RefusalCode::OlderCopy => self.mark_stale(text),
-            RefusalCode::OtherStore | RefusalCode::UnknownNode => {
-                drop(self.refusals.lock().insert(by, text.to_owned()))
+            RejectionCode::OlderCopy => self.mark_stale(text),
+            RejectionCode::OtherStore | RejectionCode::UnknownNode => {
+                drop(self.rejections.lock().insert(by, text.to_owned()))
             }
             _ => {}
         }
@@ -275,7 +275,7 @@ impl PeerStores {
                     .1,
             );
         }
-        self.refusals.lock().values().next().cloned()
+        self.rejections.lock().values().next().cloned()
     }
 
     /// Whether this node is known to run on a stale copy of its data directory. Such a node connects to no peers.
@@ -353,7 +353,7 @@ mod tests {
     }
 
     /// Checks a peer, and records it if it is accepted.
-    fn try_connect(stores: &PeerStores, node: u64, store: u128) -> Option<RefusalCode> {
+    fn try_connect(stores: &PeerStores, node: u64, store: u128) -> Option<RejectionCode> {
         let peer = hello(node, store);
         stores.judge(&hello(9, 900), &peer).and_then(|()| stores.record(&peer)).err().map(|(code, _)| code)
     }
@@ -367,11 +367,11 @@ mod tests {
             [None; 3]
         );
         for stores in [stores, PeerStores::open(dir.path()).unwrap()] {
-            assert_eq!(try_connect(&stores, 1, 101), Some(RefusalCode::OtherStore));
-            assert_eq!(try_connect(&stores, 3, 200), Some(RefusalCode::DuplicateStore));
+            assert_eq!(try_connect(&stores, 1, 101), Some(RejectionCode::OtherStore));
+            assert_eq!(try_connect(&stores, 3, 200), Some(RejectionCode::DuplicateStore));
             assert_eq!(
                 try_connect(&stores, 3, 900),
-                Some(RefusalCode::DuplicateStore),
+                Some(RejectionCode::DuplicateStore),
                 "that is this node's own directory id"
             );
             assert_eq!(
@@ -390,11 +390,11 @@ mod tests {
         stores.forget(NodeId(1)).unwrap();
         stores.forget(NodeId(7)).unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!(try_connect(&stores, 2, 201), Some(RefusalCode::OtherStore));
+        assert_eq!(try_connect(&stores, 2, 201), Some(RejectionCode::OtherStore));
         assert_eq!(try_connect(&stores, 1, 101), None);
         assert_eq!(
             try_connect(&stores, 1, 100),
-            Some(RefusalCode::OtherStore),
+            Some(RejectionCode::OtherStore),
             "the replaced directory is rejected"
         );
     }
@@ -402,15 +402,15 @@ mod tests {
     #[test]
     fn forgotten_directory_id_is_recorded_again_only_if_peer_still_runs_on_it() {
         let boot_epoch = hello(1, 100).boot_epoch;
-        for (store, restarts, refusal) in
-            [(100, 0, Some(RefusalCode::OtherStore)), (100, 1, None), (101, 0, None)]
+        for (store, restarts, rejection) in
+            [(100, 0, Some(RejectionCode::OtherStore)), (100, 1, None), (101, 0, None)]
         {
             let dir = tempfile::tempdir().unwrap();
             let stores = PeerStores::open(dir.path()).unwrap();
             assert_eq!(try_connect(&stores, 1, 100), None);
             stores.forget(NodeId(1)).unwrap();
             stores.record_again(NodeId(1), store, boot_epoch + restarts).unwrap();
-            assert_eq!(try_connect(&PeerStores::open(dir.path()).unwrap(), 1, 101), refusal);
+            assert_eq!(try_connect(&PeerStores::open(dir.path()).unwrap(), 1, 101), rejection);
         }
     }
 
@@ -424,7 +424,7 @@ mod tests {
             0,
             "an unrecorded boot is not announced"
         );
-        assert_eq!(try_connect(&stores, 1, 100), Some(RefusalCode::NotReady));
+        assert_eq!(try_connect(&stores, 1, 100), Some(RejectionCode::NotReady));
         fs::create_dir(&gone).unwrap();
         assert_eq!(try_connect(&stores, 1, 100), None);
         assert_eq!(stores.introduce(hello(9, 900), NodeId(1)).start, stores.start);
@@ -464,7 +464,7 @@ mod tests {
             .collect();
         fs::write(dir.path().join(FILE), bytes).unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!(try_connect(&stores, 1, 101), Some(RefusalCode::OtherStore));
+        assert_eq!(try_connect(&stores, 1, 101), Some(RejectionCode::OtherStore));
         let hello_of_boot = |boot_epoch, start| Hello { boot_epoch, start, ..hello(1, 100) };
         let own = hello(9, 900);
         stores
@@ -473,7 +473,7 @@ mod tests {
             .unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
         for older in [hello_of_boot(6, 60), hello_of_boot(7, 71)] {
-            assert_eq!(stores.judge(&own, &older).unwrap_err().0, RefusalCode::OlderCopy);
+            assert_eq!(stores.judge(&own, &older).unwrap_err().0, RejectionCode::OlderCopy);
         }
         assert_eq!(try_connect(&stores, 2, 200), None);
     }
@@ -481,7 +481,7 @@ mod tests {
     #[test]
     fn stale_copy_mark_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
-        PeerStores::open(dir.path()).unwrap().refused(NodeId(1), RefusalCode::OlderCopy, "");
+        PeerStores::open(dir.path()).unwrap().refused(NodeId(1), RejectionCode::OlderCopy, "");
         let why = PeerStores::open(dir.path()).unwrap().exclusion(NodeId(9)).unwrap();
         assert!(why.contains("n9 runs on an older copy") && why.contains("`floe admit 9`"), "{why}");
     }
@@ -492,8 +492,8 @@ mod tests {
         let [before, after] = [(); 2].map(|()| PeerStores::open(dir.path()).unwrap());
         before.close();
         after.introduce(hello(9, 900), NodeId(1));
-        assert_eq!(try_connect(&before, 1, 100), Some(RefusalCode::NotReady));
-        before.refused(NodeId(1), RefusalCode::OlderCopy, "");
+        assert_eq!(try_connect(&before, 1, 100), Some(RejectionCode::NotReady));
+        before.refused(NodeId(1), RejectionCode::OlderCopy, "");
         let next = PeerStores::open(dir.path()).unwrap();
         assert!(next.incarnations.lock().knows(after.start) && !next.is_older_copy());
     }

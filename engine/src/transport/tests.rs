@@ -52,13 +52,13 @@ fn send_raw(to: SocketAddr, bytes: &[u8]) -> TcpStream {
 }
 
 /// Sends a hello. That of a core names node 9 in its postscript.
-fn ask(to: SocketAddr, hello: &Hello) -> HelloReply {
+fn ask(to: SocketAddr, hello: &Hello) -> HelloResponse {
     let hello = Hello { has_postscript: hello.kind == HelloKind::Core, target: NodeId(9), ..*hello };
     let mut channel = Channel::new(Arc::new(send_raw(to, &hello.encode()))).unwrap();
     loop {
-        match HelloReply::parse(&channel.read(HANG_TIMEOUT).unwrap()).unwrap() {
-            HelloReply::SendPostscript => channel.write(&hello.postscript()).unwrap(),
-            reply => return reply,
+        match HelloResponse::parse(&channel.read(HANG_TIMEOUT).unwrap()).unwrap() {
+            HelloResponse::SendPostscript => channel.write(&hello.postscript()).unwrap(),
+            response => return response,
         }
     }
 }
@@ -90,17 +90,17 @@ fn hellos_and_replies_round_trip_and_detect_bit_flips() {
         assert!(Hello::parse(&corrupted).is_err(), "bit {bit}");
     }
     let text = "é".repeat(100);
-    let refused = HelloReply::Refused { code: RefusalCode::Version, text: text.clone() };
-    let HelloReply::Refused { code, text: cut } = HelloReply::parse(&refused.encode()).unwrap() else {
+    let refused = HelloResponse::Refused { code: RejectionCode::Version, text: text.clone() };
+    let HelloResponse::Refused { code, text: cut } = HelloResponse::parse(&refused.encode()).unwrap() else {
         panic!()
     };
-    assert_eq!((code, cut.as_str()), (RefusalCode::Version, &text[..160]));
-    for reply in [HelloReply::Accepted(hello), refused] {
-        let bytes = reply.encode();
+    assert_eq!((code, cut.as_str()), (RejectionCode::Version, &text[..160]));
+    for response in [HelloResponse::Accepted(hello), refused] {
+        let bytes = response.encode();
         for bit in 0..bytes.len() * 8 {
             let mut corrupted = bytes;
             corrupted[bit / 8] ^= 1 << (bit % 8);
-            assert!(HelloReply::parse(&corrupted).is_err(), "bit {bit}");
+            assert!(HelloResponse::parse(&corrupted).is_err(), "bit {bit}");
         }
     }
 }
@@ -114,12 +114,12 @@ fn hello_parsers_do_not_panic_on_random_bytes_with_valid_checksum() {
         let crc = checksum(&hello[..76]);
         hello[76..].copy_from_slice(&crc.to_le_bytes());
         let _ = Hello::parse(&hello);
-        let mut reply: [u8; REPLY_LEN] = std::array::from_fn(|_| noise(&mut seed));
-        reply[..8].copy_from_slice(b"FLOEREPL");
-        reply[8..12].copy_from_slice(&[noise(&mut seed) % 12, 0, noise(&mut seed), 0]);
-        let crc = checksum(&reply[..REPLY_LEN - 4]);
-        reply[REPLY_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
-        let _ = HelloReply::parse(&reply);
+        let mut response: [u8; RESPONSE_LEN] = std::array::from_fn(|_| noise(&mut seed));
+        response[..8].copy_from_slice(b"FLOEREPL");
+        response[8..12].copy_from_slice(&[noise(&mut seed) % 12, 0, noise(&mut seed), 0]);
+        let crc = checksum(&response[..RESPONSE_LEN - 4]);
+        response[RESPONSE_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+        let _ = HelloResponse::parse(&response);
     }
 }
 
@@ -134,8 +134,8 @@ fn acceptor_keeps_serving_after_silent_truncated_and_garbage_hellos() {
         held.push(send_raw(acceptor.address(), &junk));
         drop(send_raw(acceptor.address(), &hello.encode()[..attempt * 4]));
     }
-    let reply = ask(acceptor.address(), &hello);
-    let HelloReply::Accepted(own) = reply else { panic!("{reply:?}") };
+    let response = ask(acceptor.address(), &hello);
+    let HelloResponse::Accepted(own) = response else { panic!("{response:?}") };
     assert_eq!(own, Hello { start: own.start, ..identity(9, 1).hello(0, 0) });
     let connection = await_accepted(&mailboxes[0]);
     assert_eq!((connection.peer.node, connection.cores), (hello.node, hello.cores));
@@ -147,23 +147,23 @@ fn each_invalid_hello_is_rejected_with_its_own_code() {
     let (acceptor, mailboxes) = acceptor(2, &[1, 2, 10]);
     let good = identity(1, 2).hello(0, 0);
     let refused = |hello: Hello| match ask(acceptor.address(), &hello) {
-        HelloReply::Refused { code, .. } => code,
+        HelloResponse::Refused { code, .. } => code,
         other => panic!("{other:?} to {hello:?}"),
     };
-    assert_eq!(refused(Hello { cluster: 1, ..good }), RefusalCode::WrongCluster);
-    assert_eq!(refused(Hello { protocol_min: 99, protocol_max: 99, ..good }), RefusalCode::Version);
-    assert_eq!(refused(Hello { node: NodeId(3), ..good }), RefusalCode::UnknownNode);
-    assert_eq!(refused(Hello { node: NodeId(9), ..good }), RefusalCode::OwnNode);
-    assert_eq!(refused(Hello { node: NodeId(10), ..good }), RefusalCode::WrongDirection);
-    assert_eq!(refused(Hello { target_core: 2, ..good }), RefusalCode::NoSuchCore);
-    assert_eq!(refused(Hello { store_uuid: 109, ..good }), RefusalCode::DuplicateStore);
-    assert_matches!(ask(acceptor.address(), &good), HelloReply::Accepted(_));
+    assert_eq!(refused(Hello { cluster: 1, ..good }), RejectionCode::WrongCluster);
+    assert_eq!(refused(Hello { protocol_min: 99, protocol_max: 99, ..good }), RejectionCode::Version);
+    assert_eq!(refused(Hello { node: NodeId(3), ..good }), RejectionCode::UnknownNode);
+    assert_eq!(refused(Hello { node: NodeId(9), ..good }), RejectionCode::OwnNode);
+    assert_eq!(refused(Hello { node: NodeId(10), ..good }), RejectionCode::WrongDirection);
+    assert_eq!(refused(Hello { target_core: 2, ..good }), RejectionCode::NoSuchCore);
+    assert_eq!(refused(Hello { store_uuid: 109, ..good }), RejectionCode::DuplicateStore);
+    assert_matches!(ask(acceptor.address(), &good), HelloResponse::Accepted(_));
     // Wait for the connection, because the acceptor records the peer's directory id only after it has replied.
     await_accepted(&mailboxes[0]);
-    assert_eq!(refused(Hello { node: NodeId(2), ..good }), RefusalCode::DuplicateStore);
-    assert_eq!(refused(Hello { store_uuid: 77, ..good }), RefusalCode::OtherStore);
+    assert_eq!(refused(Hello { node: NodeId(2), ..good }), RejectionCode::DuplicateStore);
+    assert_eq!(refused(Hello { store_uuid: 77, ..good }), RejectionCode::OtherStore);
     mailboxes[1].close();
-    assert_eq!(refused(Hello { target_core: 1, ..good }), RefusalCode::NotReady);
+    assert_eq!(refused(Hello { target_core: 1, ..good }), RejectionCode::NotReady);
 }
 
 fn dial(acceptor: &Accepting, core: u16, cores: u16) -> (Dialer, Arc<Mailbox>) {
@@ -270,9 +270,9 @@ fn hello_must_have_a_node_id_for_a_core_and_none_for_a_client() {
     }
     let (acceptor, _) = acceptor(1, &[1]);
     let refused = ask(acceptor.address(), &Hello::of_client(0xC1));
-    assert_matches!(refused, HelloReply::Refused { code: RefusalCode::ManyClients, .. });
+    assert_matches!(refused, HelloResponse::Refused { code: RejectionCode::ManyClients, .. });
     let refused = ask(acceptor.address(), &Hello::of_client(7));
-    assert_matches!(refused, HelloReply::Refused { code: RefusalCode::WrongCluster, .. });
+    assert_matches!(refused, HelloResponse::Refused { code: RejectionCode::WrongCluster, .. });
 }
 
 /// A peer claims to know a start of this node that the node has no record of. That proves the directory to be an
@@ -293,8 +293,8 @@ fn only_a_hello_addressed_to_this_node_marks_it_as_a_stale_copy() {
         let hello = Hello { known: 77, target: NodeId(target), ..peer };
         connect(&acceptor.address().to_string(), &hello, None)
     };
-    assert!(matches!(send_raw(8), Err(DialError::Refused(RefusalCode::WrongTarget, _))));
-    assert!(matches!(send_raw(0), Err(DialError::Refused(RefusalCode::WrongTarget, _))));
+    assert!(matches!(send_raw(8), Err(DialError::Refused(RejectionCode::WrongTarget, _))));
+    assert!(matches!(send_raw(0), Err(DialError::Refused(RejectionCode::WrongTarget, _))));
     assert!(!stores.is_older_copy());
 }
 

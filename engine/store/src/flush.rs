@@ -23,7 +23,7 @@ use crate::error::StoreError;
 use bytes::Bytes;
 use floe_os::environment;
 use floe_raft::if_planted;
-use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
+use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_snapshot_with};
 use std::cmp::Ordering;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl TreeFlush {
         let started_at = environment::now();
         let tree = self.tree_handle.tree_or_copy(&self.stores, self.origin.as_deref())?;
         let memtable = SealedMemtable::combined(&self.sealed);
-        let head = FlushRecord::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
+        let head = FlushRecord::new(&self.head, encode_snapshot_with(&self.head, &self.results, &self.body));
         let bytes = FlushWriter::flush(tree, &memtable.ranges().to_vec(), head, |writer| {
             write_memtable(&memtable, &self.head.descriptor.range, writer)
         })?;

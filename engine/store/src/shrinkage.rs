@@ -25,10 +25,10 @@ const RANGES_MAX: usize = 256;
 
 /// A tree's sample, for comparing with its shard's active memtable.
 #[derive(Default)]
-pub(crate) struct Shrinkage(Mutex<State>);
+pub(crate) struct Shrinkage(Mutex<ShrinkageState>);
 
 #[derive(Default)]
-struct State {
+struct ShrinkageState {
     is_sampling: bool,
     /// The version of the tree that was sampled, and keys that each stand for an equal share of its bytes.
     sample: Option<(Weak<Tables>, Vec<Vec<u8>>)>,
@@ -90,7 +90,7 @@ fn sample(tree_handle: &TreeHandle) {
     let keys =
         tables.sample_keys().inspect_err(|error| tracing::debug!(%error, "cannot sample a tree's keys"));
     let sample = keys.ok().map(|keys| (Arc::downgrade(&tables), keys));
-    *tree.shrinkage.0.lock() = State { is_sampling: false, sample };
+    *tree.shrinkage.0.lock() = ShrinkageState { is_sampling: false, sample };
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ impl Script for Steady {
         self.held_sender.send(self.held.len()).unwrap();
         for id in self.held.drain(..self.held.len().min(100)) {
             self.version += 1;
-            effects.answers.push((id, Reply::Written { version: self.version }));
+            effects.answers.push((id, Response::Written { version: self.version }));
         }
         if self.version == BURST {
             effects.events.push(Event::Stopped);
@@ -49,7 +49,7 @@ pub fn write_burst_reaches_the_worker_in_bounded_batches_and_in_order(driver: Dr
     begin.send(()).unwrap();
     node.await_stopped();
     for (version, slot) in (1..).zip(slots) {
-        assert_eq!(slot.wait(0), Reply::Written { version });
+        assert_eq!(slot.wait(0), Response::Written { version });
     }
     let most = held.try_iter().max().unwrap();
     assert!(most < 5_000, "the worker had {most} writes at a time");

@@ -18,7 +18,7 @@ impl Script for Slow {
             let Input::Request { id, .. } = input else { continue };
             spin(Self::LENGTHS[self.turns]);
             self.turns += 1;
-            effects.answers.push((id, Reply::Done));
+            effects.answers.push((id, Response::Done));
             if self.turns == Self::LENGTHS.len() {
                 effects.events.push(Event::Stopped);
             }
@@ -33,7 +33,7 @@ pub fn turn_length_histogram_excludes_sleep(driver: DriverKind) {
     for turn in 0..Slow::LENGTHS.len() {
         assert_eq!(
             node.post(write_request(b"slow")).wait(clock::now() + 10_000_000_000),
-            Reply::Done,
+            Response::Done,
             "{turn}"
         );
         std::thread::sleep(Duration::from_millis(400));

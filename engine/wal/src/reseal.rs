@@ -13,7 +13,7 @@ use super::record::{self, Item};
 use super::{ShardState, salt};
 use crate::Gather;
 use crate::disk::Recipe;
-use floe_shard::open_dump;
+use floe_shard::open_snapshot;
 
 /// A frame with new checksums. Its link is unchanged, so the following frames stay valid.
 pub struct ResealedFrame {
@@ -48,7 +48,7 @@ pub fn reseal(
             let mut resealed = stored.to_vec();
             record::put_checksum(seed, &mut resealed);
             let (Item::Reset(part), ..) = record::parse_item(&resealed, seed).ok()? else { return None };
-            if part.snapshot.is_empty() || open_dump(&part.snapshot).is_ok() {
+            if part.snapshot.is_empty() || open_snapshot(&part.snapshot).is_ok() {
                 return None;
             }
             replicas.push(part.state);

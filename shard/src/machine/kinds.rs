@@ -3,7 +3,7 @@
 //! They let a node tell a directory that belongs to another kind of state machine from a corrupt one, and explain
 //! the difference to the operator.
 
-use crate::machine::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
+use crate::machine::{MEMORY_KIND, MEMORY_SNAPSHOT_MAGIC};
 
 /// The durable store's `StateMachine::kind_name`.
 pub const LSM_KIND: &str = "floe/lsm";
@@ -21,7 +21,7 @@ pub fn is_built_in(kind: &str) -> bool {
 /// Returns `None` if the snapshot is of that kind, in which case a file that it refers to must be corrupt.
 pub fn explain_unreadable(body: &[u8], opened_with: &str) -> Option<String> {
     let kinds =
-        [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
+        [(MEMORY_SNAPSHOT_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
     match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
         Some((_, written_by)) if written_by == opened_with => None,
         Some((_, written_by)) => Some(mismatch_message(written_by, opened_with)),

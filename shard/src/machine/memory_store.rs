@@ -39,7 +39,7 @@ use std::sync::Arc;
 /// The [`StateMachine::kind_name`] of the memory store.
 pub const MEMORY_KIND: &str = "floe/memory";
 /// Snapshots of the memory store begin with these bytes.
-pub const MEMORY_DUMP_MAGIC: &[u8; 8] = b"FLOEMEM2";
+pub const MEMORY_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOEMEM2";
 
 /// An in-memory state machine that maps keys to versioned values, in key order. Clones share their rows
 /// copy-on-write.
@@ -138,7 +138,7 @@ impl MemoryStore {
 
     fn restore_rows(&mut self, snapshot: &[u8]) -> Option<()> {
         let mut cursor = Cursor::new(snapshot);
-        if &cursor.array::<8>()? != MEMORY_DUMP_MAGIC {
+        if &cursor.array::<8>()? != MEMORY_SNAPSHOT_MAGIC {
             return None;
         }
         let count = cursor.u64()?;
@@ -304,7 +304,7 @@ struct RowsSnapshot(RowTree<Slot>);
 
 impl Dump for RowsSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(MEMORY_DUMP_MAGIC)?;
+        out.write_all(MEMORY_SNAPSHOT_MAGIC)?;
         out.write_all(&(self.0.len() as u64).to_le_bytes())?;
         let mut result = Ok(());
         self.0.visit(&StoredKey::new(b""), None, false, &mut |key, slot| {

@@ -100,7 +100,6 @@ pub trait StateMachine: Send {
 
     /// Returns a snapshot of the whole state, which is written on another thread. This must be fast, and later
     /// commands must not change the snapshot.
-    #[doc(alias = "snapshot")]
     fn dump(&self) -> Box<dyn Dump>;
 
     /// Whether the machine keeps its state in files of its own. The result must never change.
@@ -369,7 +368,6 @@ pub trait Stage: Send {
 }
 
 /// A snapshot's metadata.
-#[doc(alias = "snapshot")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpHead {
     /// The shard.
@@ -383,7 +381,6 @@ pub struct DumpHead {
 }
 
 /// A snapshot: a shard's state as of one log entry, to be written on another thread.
-#[doc(alias = "snapshot")]
 pub trait Dump: Send {
     /// Makes any files that the snapshot refers to durable, and then writes the snapshot to `out` in pieces of any
     /// length. It should buffer only a few pieces, however large the state is.

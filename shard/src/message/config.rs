@@ -3,8 +3,7 @@
 use floe_raft::{ConfigError, Nanos};
 
 /// The maximum size of one chunk that a follower may pull from a snapshot.
-#[doc(alias = "SNAPSHOT_PULL_BYTES_MAX")]
-pub const DUMP_PULL_BYTES_MAX: u32 = 4 << 20;
+pub const SNAPSHOT_PULL_BYTES_MAX: u32 = 4 << 20;
 
 /// The default size at which a shard is worth saving.
 const FLUSH_BYTES: usize = 4 << 20;
@@ -33,11 +32,11 @@ pub struct ShardConfig {
     /// budget (see `multi_raft/snapshot/log_budget.rs`), and must be at least twice `flush_log_bytes`. The default is 256 MiB.
     pub core_log_bytes_max: usize,
     /// The size of one chunk of a snapshot transfer. It must be a multiple of 4096, and at most
-    /// [`DUMP_PULL_BYTES_MAX`]. The default is 1 MiB.
-    pub dump_chunk_bytes: u32,
+    /// [`SNAPSHOT_PULL_BYTES_MAX`]. The default is 1 MiB.
+    pub snapshot_chunk_bytes: u32,
     /// The number of snapshots that are saved concurrently. A machine with files may save one more for followers.
     /// The durable store's flushes of less than 1 MiB do not count. The default is 2.
-    pub dumps_in_flight: usize,
+    pub snapshots_in_flight: usize,
     /// The time within which the followers of an idle group learn its last commit. It is capped at 1 s, which is also
     /// the default.
     pub quiet_after_ns: Nanos,
@@ -61,8 +60,8 @@ impl Default for ShardConfig {
             flush_log_bytes: FLUSH_BYTES,
             log_bytes_max: 32 << 20,
             core_log_bytes_max: 256 << 20,
-            dump_chunk_bytes: 1 << 20,
-            dumps_in_flight: 2,
+            snapshot_chunk_bytes: 1 << 20,
+            snapshots_in_flight: 2,
             quiet_after_ns: 1_000_000_000,
             turn_bytes_max: 1 << 20,
             turn_apply_bytes_max: 1 << 20,
@@ -151,11 +150,11 @@ impl ShardConfig {
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.raft.validate()?;
         let fail = |field, reason: String| Err(ConfigError { field, reason });
-        let chunk = self.dump_chunk_bytes;
-        if chunk == 0 || !chunk.is_multiple_of(4096) || chunk > DUMP_PULL_BYTES_MAX {
+        let chunk = self.snapshot_chunk_bytes;
+        if chunk == 0 || !chunk.is_multiple_of(4096) || chunk > SNAPSHOT_PULL_BYTES_MAX {
             return fail(
                 "dump_chunk_bytes",
-                format!("{chunk} must be a multiple of 4096, from 4096 to {DUMP_PULL_BYTES_MAX}"),
+                format!("{chunk} must be a multiple of 4096, from 4096 to {SNAPSHOT_PULL_BYTES_MAX}"),
             );
         }
         let flush_bytes = Self::flush_bytes_min(self.flush_log_bytes);
@@ -173,7 +172,7 @@ impl ShardConfig {
         }
         for (field, value) in [
             ("cores", usize::from(self.cores)),
-            ("dumps_in_flight", self.dumps_in_flight),
+            ("dumps_in_flight", self.snapshots_in_flight),
             ("turn_bytes_max", self.turn_bytes_max),
             ("turn_apply_bytes_max", self.turn_apply_bytes_max),
             ("campaigns_per_turn_max", self.campaigns_per_turn_max),

@@ -11,7 +11,7 @@ mod changes;
 mod transaction;
 
 pub use changes::{
-    ChangesFound, ChangesReply, ChangesRequest, PIECES_MAX, PollPiece, SHORT_REPLY_BYTES, WaitPolicy,
+    ChangesFound, ChangesRequest, ChangesResponse, PIECES_MAX, PollPiece, SHORT_RESPONSE_BYTES, WaitPolicy,
 };
 pub use transaction::{Claim, Page, Pages, READ_KEYS_MAX, Reads, RecoveryKind, Ticket, TransactionRecovery};
 
@@ -41,7 +41,7 @@ pub enum LeaderRequest {
     Cleanup(Cleanup),
     /// A step of a merge.
     Merge(MergeRequest),
-    /// Ensures that all later versions are above this one. Only [`LeaderReply::Done`] confirms that. In any other
+    /// Ensures that all later versions are above this one. Only [`LeaderResponse::Done`] confirms that. In any other
     /// case the leader proposes an entry and the caller must ask again, because a split may have come before that
     /// entry.
     RaiseVersions(u64),
@@ -119,7 +119,7 @@ impl LeaderRequest {
 
 /// The response to a [`LeaderRequest`] that was not rejected.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum LeaderReply {
+pub enum LeaderResponse {
     /// The request succeeded, or the answer is yes.
     Done,
     /// The optimistic lock or the pause no longer exists, or a transaction's reads are out of date. For a commit,
@@ -138,19 +138,19 @@ pub enum LeaderReply {
     /// The request has waited for a while. It keeps its place in the queue if the caller repeats it.
     Resend,
     /// The response to `Changes`.
-    Changes(Box<ChangesReply>),
+    Changes(Box<ChangesResponse>),
     /// The wire form of [`Answer::Written`](crate::Answer::Written) in a control frame. Only the codec uses it.
     Written(u64),
 }
 
 // Both types are parts of larger archives on the wire, so their sizes must not change.
-const _: () = assert!(size_of::<ArchivedLeaderRequest>() == 96 && size_of::<ArchivedLeaderReply>() == 56);
+const _: () = assert!(size_of::<ArchivedLeaderRequest>() == 96 && size_of::<ArchivedLeaderResponse>() == 56);
 
-impl LeaderReply {
+impl LeaderResponse {
     /// The size of the rows in this response, for byte budgets.
     pub fn row_bytes(&self) -> usize {
         match self {
-            Self::Changes(reply) => reply.found.size(),
+            Self::Changes(response) => response.found.size(),
             Self::Page(page) => page.size(),
             Self::Pages(found) => found.pages.iter().map(Page::size).sum(),
             _ => 0,

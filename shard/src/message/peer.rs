@@ -110,8 +110,7 @@ pub enum PeerMessage {
         message: Message,
     },
     /// A leader offers a snapshot to a follower whose next entry is no longer in the leader's log.
-    #[doc(alias = "SnapshotOffer")]
-    DumpOffer {
+    SnapshotOffer {
         /// The group.
         shard: ShardId,
         /// The leader.
@@ -131,8 +130,7 @@ pub enum PeerMessage {
     ///
     /// A `len` of 0 is a keepalive. If `offset` is also the snapshot's length, it means that the follower has the
     /// snapshot. If the snapshot is a manifest, offsets from 2^40 on refer to the files that it lists.
-    #[doc(alias = "SnapshotPull")]
-    DumpPull {
+    SnapshotPull {
         /// The group.
         shard: ShardId,
         /// The follower.
@@ -148,8 +146,7 @@ pub enum PeerMessage {
     },
     /// A leader sends a chunk of the snapshot. Empty `data` means that the snapshot no longer exists, and the
     /// follower has to wait for a new offer.
-    #[doc(alias = "SnapshotChunk")]
-    DumpChunk {
+    SnapshotChunk {
         /// The group.
         shard: ShardId,
         /// The leader.

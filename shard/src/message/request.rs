@@ -1,11 +1,11 @@
 //! What a replica responds: an [`Answer`], and the reasons for a failure.
 //!
-//! A failed request is either `Refused`, which guarantees that it had no effect, or `Unknown`, which means that it
+//! A failed request is either `Rejected`, which guarantees that it had no effect, or `Unknown`, which means that it
 //! may or may not take effect.
 //!
 //! Answers cross the wire when a request was forwarded, so a new field must be added to the codec, too.
 
-mod refusals;
+mod rejections;
 
 use crate::message::command::VALUE_BYTES_MAX;
 use crate::message::descriptor::Descriptor;
@@ -38,7 +38,7 @@ pub enum Consistency {
     ///
     /// A replica that knows it is fresh enough responds without contacting any other. Otherwise it asks the leader,
     /// as for `LinearizableLocal`. If the leader does not respond within an election timeout, the read is rejected
-    /// with [`Refusal::TooStale`]. [`Consistency::ANY_AGE`] accepts a state of any age.
+    /// with [`Rejection::TooStale`]. [`Consistency::ANY_AGE`] accepts a state of any age.
     Stale {
         /// The maximum staleness.
         max: Duration,
@@ -166,7 +166,7 @@ impl QueryResult {
             Self::Value(Some(Versioned { value, .. })) if value.len() > VALUE_BYTES_MAX => {
                 let reason =
                     format!("the response has {} bytes, over the limit of {VALUE_BYTES_MAX}", value.len());
-                Answer::Refused(Refusal::BadCommand { reason })
+                Answer::Rejected(Rejection::BadCommand { reason })
             }
             Self::Value(value) => Answer::Value(value),
             Self::Rows(rows, _) => Answer::Rows { rows, rest: Rest::Nothing },
@@ -216,7 +216,7 @@ pub enum Answer {
     /// A leadership transfer or a membership change succeeded.
     Done,
     /// The request is guaranteed to have had no effect.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The command may or may not have been applied, and may still be applied later.
     Unknown(UnknownReason),
 }
@@ -239,7 +239,7 @@ impl Answer {
 
 /// The reason why a request was rejected. A rejected request is guaranteed to have had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// A resource limit was reached. Retry later, at a lower rate.
     Busy(BusyReason),
     /// This node is not the shard's leader.

@@ -28,8 +28,7 @@ pub struct Stats {
     /// Snapshots from leaders that were installed.
     pub installs: u64,
     /// Received snapshots that were corrupt or did not match their offer.
-    #[doc(alias = "bad_snapshots")]
-    pub bad_dumps: u64,
+    pub bad_snapshots: u64,
     /// Flushes that had to be postponed, because the machine's files were waiting for something else.
     pub flushes_postponed: u64,
     /// Messages from peers that were rejected as invalid.

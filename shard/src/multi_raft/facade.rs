@@ -107,12 +107,12 @@ impl MultiRaft {
     /// [`MultiRaft::allow_promises`].
     ///
     /// # Panics
-    /// If the settings are not valid, or if they change `cores` or `dump_chunk_bytes`.
+    /// If the settings are not valid, or if they change `cores` or `snapshot_chunk_bytes`.
     pub fn tune(&mut self, now: Nanos, config: ShardConfig, limits: BatchLimits) {
         let me = self.leadership.peers.me();
         config.validate().unwrap_or_else(|error| panic!("{me}: {error}"));
         assert!(limits.append_entries_max > 0 && limits.turn_replicas_max > 0, "{me}: {limits:?}");
-        let fixed = |config: &ShardConfig| (config.cores, config.dump_chunk_bytes);
+        let fixed = |config: &ShardConfig| (config.cores, config.snapshot_chunk_bytes);
         assert_eq!(fixed(&config), fixed(self.table.config()), "{me}: routes and transfers depend on these");
 
         if (&config, limits) != (self.table.config(), self.table.limits()) {
@@ -298,9 +298,8 @@ impl MultiRaft {
         self.leadership.maybe_allow_leading(slot, &mut self.table);
     }
 
-    /// Reports the result of a `DumpSave`: the file's length in bytes once it is durable, or the error.
-    #[doc(alias = "snapshot_saved")]
-    pub fn dump_saved(
+    /// Reports the result of a `SnapshotSave`: the file's length in bytes once it is durable, or the error.
+    pub fn snapshot_saved(
         &mut self,
         shard: ShardId,
         replica: ReplicaId,
@@ -310,7 +309,7 @@ impl MultiRaft {
         self.on_snapshot_saved(shard, replica, generation, ok.ok().map(SavedSnapshot::File));
     }
 
-    /// Handles the result of a `DumpSave`, which is `None` if it has failed.
+    /// Handles the result of a `SnapshotSave`, which is `None` if it has failed.
     fn on_snapshot_saved(
         &mut self,
         shard: ShardId,
@@ -417,12 +416,12 @@ impl MultiRaft {
             }
             Waiter::Size(id, size) => match size.get() {
                 Some(&(bytes, rows)) => {
-                    outbox.reply(id, crate::message::leader_request::LeaderReply::Size { bytes, rows })
+                    outbox.respond(id, crate::message::leader_request::LeaderResponse::Size { bytes, rows })
                 }
                 None => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             },
             Waiter::Rows(id, version, page) => match Arc::unwrap_or_clone(page).into_inner() {
-                Some(page) => outbox.reply_changes(id, version, ChangesFound::Page(page)),
+                Some(page) => outbox.respond_with_changes(id, version, ChangesFound::Page(page)),
                 None => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             },
             Waiter::Nobody => {}

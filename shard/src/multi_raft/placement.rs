@@ -20,7 +20,7 @@ pub(crate) use moves::order_move;
 use crate::message::descriptor::{Descriptor, ReplicaPlace};
 use crate::message::ids::{CoreAddr, ShardId};
 use crate::message::ownership::Service;
-use crate::message::request::{Answer, BusyReason, Refusal};
+use crate::message::request::{Answer, BusyReason, Rejection};
 use crate::replica::table::{ReplicaTable, RoundRobinCursor};
 use crate::replica::{ChangeAttempt, Lifecycle, Replica, RequestedChange};
 use crate::state::outbox::TurnOutbox;
@@ -133,11 +133,11 @@ impl Placement {
         slot: usize,
         requested: RequestedChange,
         table: &mut ReplicaTable,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let now = table.now();
         let replica = &mut table[slot];
         if replica.work.requested_change.is_some() {
-            return Err(Refusal::Busy(BusyReason::MemberChange));
+            return Err(Rejection::Busy(BusyReason::MemberChange));
         }
 
         // The members must not change while another shard is being created from them, or while a recovery holds the
@@ -170,7 +170,7 @@ impl Placement {
         {
             match self.request_change(slot, requested, table) {
                 Ok(()) => table.touch(slot),
-                Err(refusal) => outbox.answer(id, Answer::Refused(refusal)),
+                Err(rejection) => outbox.answer(id, Answer::Rejected(rejection)),
             }
         }
         self.advance_move(slot, peers, table);

@@ -36,7 +36,7 @@
 //! - The old files are deleted only when the WAL record of the new snapshot is durable.
 
 use crate::message::ids::{CoreAddr, ShardId};
-use crate::message::request::{Answer, Refusal};
+use crate::message::request::{Answer, Rejection};
 use crate::multi_raft::leadership::{Successor, successors};
 use crate::replica::table::ReplicaTable;
 use crate::replica::{OnDurable, Replica};
@@ -279,7 +279,7 @@ impl Repairs {
         impairment.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
-                outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: replica.shard }));
+                outbox.answer(read.id, Answer::Rejected(Rejection::AskAnother { shard: replica.shard }));
             }
             if now >= impairment.next_request_at && replica.incoming.is_idle() {
                 impairment.next_request_at = now.saturating_add(timeout);

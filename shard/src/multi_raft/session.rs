@@ -12,7 +12,7 @@
 
 use crate::message::command::Stamp;
 use crate::message::config::SessionLimits;
-use crate::message::request::{BusyReason, Refusal};
+use crate::message::request::{BusyReason, Rejection};
 use crate::replica::Replica;
 use crate::replica::table::ReplicaTable;
 use crate::state::session::{EXPIRY_VERSION, Expiry};
@@ -107,7 +107,7 @@ impl Sessions {
     ///
     /// The session table checks the write again when it is applied, because this check does not count the writes
     /// that are still in the log.
-    pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut ReplicaTable) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut ReplicaTable) -> Result<(), Rejection> {
         let replica = &table[slot];
         if !Self::may_expire(replica) {
             return Ok(());
@@ -116,7 +116,7 @@ impl Sessions {
         let sessions = &replica.system.sessions;
         let is_full = self.bytes >= self.limits.core_bytes_max || !sessions.has_room(stamp);
         if is_full && !sessions.frees_results(stamp) {
-            return Err(Refusal::Busy(BusyReason::LogMemory));
+            return Err(Rejection::Busy(BusyReason::LogMemory));
         }
 
         if sessions.expires() || replica.has_unapplied(EXPIRY_VERSION) {
@@ -129,11 +129,11 @@ impl Sessions {
         replica.machine.takes_long_results() || replica.system.sessions.expires()
     }
 
-    fn propose_expiry(&self, slot: usize, through: Index, table: &mut ReplicaTable) -> Result<(), Refusal> {
+    fn propose_expiry(&self, slot: usize, through: Index, table: &mut ReplicaTable) -> Result<(), Rejection> {
         let now = table.now();
         let data = Expiry::new(through, self.limits.shard_bytes_max).encode();
         let proposed = table[slot].raft.propose(now, EntryKind::Admin, EXPIRY_VERSION, data);
         table.touch(slot);
-        proposed.map(drop).map_err(|why| table[slot].descriptor.refusal(why))
+        proposed.map(drop).map_err(|why| table[slot].descriptor.rejection(why))
     }
 }

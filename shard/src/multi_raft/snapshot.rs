@@ -86,7 +86,7 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     pub(crate) fn new(config: &ShardConfig) -> Self {
-        let receiver = SnapshotReceiver::new(config.dump_chunk_bytes);
+        let receiver = SnapshotReceiver::new(config.snapshot_chunk_bytes);
         let log_budget = LogBudget::default();
         Self {
             schedule: SnapshotSchedule::default(),
@@ -107,7 +107,7 @@ impl Snapshots {
     ) {
         let now = table.now();
         match message {
-            PeerMessage::DumpOffer { from, term, generation, mark, len, .. }
+            PeerMessage::SnapshotOffer { from, term, generation, mark, len, .. }
                 if table[slot].routes.to(from) == Some(peer) =>
             {
                 let offer = Offer {
@@ -123,7 +123,7 @@ impl Snapshots {
                 };
                 self.receiver.on_offer(slot, offer, table, outbox);
             }
-            PeerMessage::DumpPull { from, generation, offset, len, .. } => {
+            PeerMessage::SnapshotPull { from, generation, offset, len, .. } => {
                 self.sender.on_pull(
                     slot,
                     ChunkId { peer: from, generation, position: ChunkPosition::decode(offset) },
@@ -132,7 +132,7 @@ impl Snapshots {
                     outbox,
                 );
             }
-            PeerMessage::DumpChunk { from, generation, offset, data, .. } => {
+            PeerMessage::SnapshotChunk { from, generation, offset, data, .. } => {
                 let chunk = ChunkId { peer: from, generation, position: ChunkPosition::decode(offset) };
                 self.receiver.on_chunk(now, &mut table[slot], chunk, data, outbox);
             }

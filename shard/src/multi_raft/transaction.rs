@@ -11,7 +11,7 @@
 use crate::message::command::transaction::{SmallBytes, Span, TransactionId};
 use crate::message::config::MemoryLimits;
 use crate::message::leader_request::{RecoveryKind, TransactionRecovery};
-use crate::message::request::{Refusal, RequestId};
+use crate::message::request::{Rejection, RequestId};
 use crate::replica::table::ReplicaTable;
 use crate::state::context::ReplicaContext;
 use crate::state::outbox::TurnOutbox;
@@ -79,7 +79,7 @@ impl LockMonitor {
     ) {
         for &slot in self.by_slot.keys() {
             if table[slot].work.participant.has_leader_locks() {
-                table[slot].work.participant.reject_waiting(&mut is_late, &Refusal::DeadlinePassed, outbox);
+                table[slot].work.participant.reject_waiting(&mut is_late, &Rejection::DeadlinePassed, outbox);
             }
         }
     }

@@ -13,10 +13,10 @@ use crate::message::check::CHECK_VERSION;
 use crate::message::command::transaction::{Span, Token};
 use crate::message::descriptor::KeyRange;
 use crate::message::leader_request::{
-    ChangesFound, ChangesRequest, LeaderReply, PIECES_MAX, Page, WaitPolicy,
+    ChangesFound, ChangesRequest, LeaderResponse, PIECES_MAX, Page, WaitPolicy,
 };
 use crate::message::query::Query;
-use crate::message::request::{Refusal, RequestId};
+use crate::message::request::{Rejection, RequestId};
 use crate::state::outbox::{TurnOutbox, Waiter};
 use crate::state::parked_polls::ParkedPolls;
 use crate::state::system_state::SystemState;
@@ -77,14 +77,14 @@ impl Replica {
         id: RequestId,
         request: ChangesRequest,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !request.spans().all(|span| span.is_within(&self.descriptor.range)) {
             return Err(self.descriptor.out_of_range());
         }
         if request.spans().count() > PIECES_MAX
             || !request.spans().is_sorted_by(|low, high| !low.reaches(high.start()))
         {
-            return Err(Refusal::BadCommand {
+            return Err(Rejection::BadCommand {
                 reason: format!("a poll may have at most {PIECES_MAX} pieces, which must be sorted"),
             });
         }
@@ -94,7 +94,7 @@ impl Replica {
         if request.wait_policy().is_some() {
             let is_recording = self.system.recording.is_some();
             if outbox.origin == 0 || (!is_recording && self.has_unapplied(CHECK_VERSION)) {
-                outbox.reply(id, LeaderReply::Resend);
+                outbox.respond(id, LeaderResponse::Resend);
                 return Ok(());
             }
             if !is_recording {
@@ -108,16 +108,18 @@ impl Replica {
 
         let version = self.version();
         match request {
-            ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, ChangesFound::Nothing),
+            ChangesRequest::LastWrite => {
+                outbox.respond_with_changes(id, self.last_write, ChangesFound::Nothing)
+            }
             ChangesRequest::Expired { span, through } => self.read_page(id, span, Some(through), outbox),
             ChangesRequest::Sweep { span, .. } if !span.reaches(span.start()) => {
-                return Err(Refusal::BadCommand { reason: "the span of a sweep is empty".into() });
+                return Err(Rejection::BadCommand { reason: "the span of a sweep is empty".into() });
             }
-            ChangesRequest::Sweep { .. } => outbox.reply(id, LeaderReply::Done),
+            ChangesRequest::Sweep { .. } => outbox.respond(id, LeaderResponse::Done),
             ChangesRequest::Load { span, with_rows: true, .. } => self.read_page(id, span, None, outbox),
             ChangesRequest::Load { span, .. } => {
                 let empty = Page { lock: Token::default(), covered: span, rows: Vec::new() };
-                outbox.reply_changes(id, version, ChangesFound::Page(empty));
+                outbox.respond_with_changes(id, version, ChangesFound::Page(empty));
             }
             ChangesRequest::Poll { pieces, wait_policy } => {
                 let buffer = self.system.recording.as_ref().expect("the shard is recording changes");
@@ -125,7 +127,7 @@ impl Replica {
                 let parks = matches!(found, ChangesFound::Nothing) && wait_policy == WaitPolicy::Write;
                 match &mut self.work.polls {
                     Some(polls) if parks => polls.park(now, id, pieces, version, outbox),
-                    _ => outbox.reply_changes(id, searched_to, found),
+                    _ => outbox.respond_with_changes(id, searched_to, found),
                 }
             }
         }

@@ -3,7 +3,7 @@
 
 use super::state::Replica;
 use super::work::ApplyWait;
-use crate::message::request::Refusal;
+use crate::message::request::Rejection;
 use crate::state::repair::Severity;
 use floe_raft::{Body, Change, EntryKind, Membership, ReplicaId};
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ impl Replica {
     }
 
     /// Rejects a membership change that removes voters and leaves only corrupt ones.
-    pub(crate) fn check_keeps_healthy_voter(&self, changes: &[Change], force: bool) -> Result<(), Refusal> {
+    pub(crate) fn check_keeps_healthy_voter(&self, changes: &[Change], force: bool) -> Result<(), Rejection> {
         let before = &self.raft.membership().voters;
         let mut after = BTreeSet::from_iter(before.iter().copied());
         for change in changes {
@@ -80,7 +80,7 @@ impl Replica {
         let reason = format!(
             "only damaged voters would remain ({nodes}): wait for their repair, or remove them instead"
         );
-        Err(Refusal::BadChange { reason })
+        Err(Rejection::BadChange { reason })
     }
 
     /// Describes the replica's impairment for operators.
@@ -102,12 +102,12 @@ impl Replica {
         Some(format!("the replica is damaged: {}; {outlook}", impairment.reason))
     }
 
-    /// The refusal for a request that the replica cannot serve because it is impaired.
-    pub(crate) fn impairment_refusal(&self) -> Refusal {
+    /// The rejection for a request that the replica cannot serve because it is impaired.
+    pub(crate) fn impairment_rejection(&self) -> Rejection {
         if self.defers_to_others() {
-            return Refusal::AskAnother { shard: self.shard };
+            return Rejection::AskAnother { shard: self.shard };
         }
-        Refusal::Unavailable { reason: self.impairment_report().unwrap_or_default() }
+        Rejection::Unavailable { reason: self.impairment_report().unwrap_or_default() }
     }
 
     pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {

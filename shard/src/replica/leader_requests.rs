@@ -3,9 +3,9 @@
 use super::state::Replica;
 use crate::machine::job::job;
 use crate::message::descriptor::KeyRange;
-use crate::message::leader_request::{LeaderReply, LeaderRequest};
+use crate::message::leader_request::{LeaderRequest, LeaderResponse};
 use crate::message::ownership::{OWNERSHIP_VERSION, OwnershipEntry};
-use crate::message::request::{Refusal, RequestId};
+use crate::message::request::{Rejection, RequestId};
 use crate::state::outbox::{TurnOutbox, Waiter};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos};
@@ -22,13 +22,15 @@ impl Replica {
         id: RequestId,
         request: LeaderRequest,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_leads()?;
         match request {
             LeaderRequest::Changes(request) => self.serve_changes(now, id, request, outbox)?,
             LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
             LeaderRequest::RaiseVersions(floor) if floor > VERSION_FLOOR_MAX => {
-                return Err(Refusal::BadCommand { reason: format!("versions cannot be raised to {floor}") });
+                return Err(Rejection::BadCommand {
+                    reason: format!("versions cannot be raised to {floor}"),
+                });
             }
             LeaderRequest::RaiseVersions(floor)
                 if floor > self.system.ownership.versioned(self.applied).index =>
@@ -36,8 +38,10 @@ impl Replica {
                 let entry = OwnershipEntry::RaiseVersions(floor).encode();
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
             }
-            LeaderRequest::Ping if !self.has_transactions() => outbox.reply(id, LeaderReply::Done),
-            LeaderRequest::Renew(_) | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
+            LeaderRequest::Ping if !self.has_transactions() => outbox.respond(id, LeaderResponse::Done),
+            LeaderRequest::Renew(_) | LeaderRequest::RaiseVersions(_) => {
+                outbox.respond(id, LeaderResponse::Done)
+            }
             LeaderRequest::Size(start, end) => {
                 let (start, end) =
                     self.descriptor.range.clip(&start, &end).ok_or_else(|| self.descriptor.out_of_range())?;

@@ -33,7 +33,7 @@ use super::state::Replica;
 use crate::message::activity::ActivityKind;
 use crate::message::descriptor::ReplicaRole;
 use crate::message::ids::NodeId;
-use crate::message::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Refusal, RequestId, Seat};
+use crate::message::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Rejection, RequestId, Seat};
 use crate::state::outbox::TurnOutbox;
 use floe_raft::{Change, Entry, Mark, Membership, MembershipChange, Nanos, Refused, ReplicaId, if_planted};
 
@@ -95,13 +95,13 @@ impl Replica {
         &mut self,
         now: Nanos,
         requested: &RequestedChange,
-    ) -> Result<ChangeAttempt, Refusal> {
+    ) -> Result<ChangeAttempt, Rejection> {
         self.check_leads()?;
         let mut is_pending = self.raft.membership_index() > self.applied.index;
         if_planted!(Bug::SecondChangeUncommitted if is_pending => is_pending = false);
         if is_pending {
             // The descriptor is out of date until that change is applied, and so is the next replica id.
-            return Err(Refusal::Busy(BusyReason::MemberChange));
+            return Err(Rejection::Busy(BusyReason::MemberChange));
         }
 
         let (changes, newcomers) = self.plan_changes(&requested.changes)?;
@@ -121,14 +121,14 @@ impl Replica {
             }
             Err(Refused::VotersUnheard) => Ok(ChangeAttempt::TooEarly),
             Err(Refused::PromotesTooEarly) if now < requested.wait_until => Ok(ChangeAttempt::TooEarly),
-            Err(why) => Err(self.descriptor.refusal(why)),
+            Err(why) => Err(self.descriptor.rejection(why)),
         }
     }
 
     /// Translates changes of nodes into Raft's changes of replicas, and assigns ids to the new replicas.
-    fn plan_changes(&self, changes: &[MemberChange]) -> Result<(Vec<Change>, Newcomers), Refusal> {
-        let bad_change = |reason: String| Refusal::BadChange { reason };
-        let bad_command = |reason: String| Refusal::BadCommand { reason };
+    fn plan_changes(&self, changes: &[MemberChange]) -> Result<(Vec<Change>, Newcomers), Rejection> {
+        let bad_change = |reason: String| Rejection::BadChange { reason };
+        let bad_command = |reason: String| Rejection::BadCommand { reason };
         if !(1..=MEMBER_CHANGES_MAX).contains(&changes.len()) {
             return Err(bad_command(format!(
                 "{} changes; expected 1 to {MEMBER_CHANGES_MAX}",
@@ -172,7 +172,7 @@ impl Replica {
                         "node {node} has no replica: it must join as a learner first"
                     )));
                 }
-                (Seat::Vacant, None) => return Err(Refusal::NotAMember { node }),
+                (Seat::Vacant, None) => return Err(Rejection::NotAMember { node }),
             });
         }
 

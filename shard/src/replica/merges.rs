@@ -1,12 +1,12 @@
 //! How a leader serves a [`MergeRequest`], and proposes the entries of a merge. `state/merge.rs` describes the protocol.
 
 use super::state::Replica;
-use crate::message::leader_request::LeaderReply;
+use crate::message::leader_request::LeaderResponse;
 use crate::message::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry, Service};
-use crate::message::request::{Answer, Refusal, RequestId};
+use crate::message::request::{Answer, Rejection, RequestId};
 use crate::state::merge::{FreezeRequest, RETRY_LATER, may_absorb};
 use crate::state::outbox::TurnOutbox;
-use crate::state::snapshot_file::open_dump;
+use crate::state::snapshot_file::open_snapshot;
 use floe_raft::{EntryKind, Nanos};
 
 impl Replica {
@@ -17,9 +17,9 @@ impl Replica {
         id: RequestId,
         request: MergeRequest,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let range_epoch = self.descriptor.epoch.range;
-        let bad_command = |reason| Refusal::BadCommand { reason };
+        let bad_command = |reason| Rejection::BadCommand { reason };
         if !self.machine.can_merge() || !self.keeps_sessions() {
             return Err(bad_command(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
         }
@@ -32,7 +32,7 @@ impl Replica {
         };
         match request {
             MergeRequest::MayAbsorb(start, epoch) if can_absorb(&start, epoch) => {
-                outbox.reply(id, LeaderReply::Done)
+                outbox.respond(id, LeaderResponse::Done)
             }
             // The first shard of the key space has no left neighbour.
             MergeRequest::Freeze if !self.descriptor.range.start.is_empty() => {
@@ -40,7 +40,7 @@ impl Replica {
             }
             MergeRequest::Absorb(snapshot) if !self.has_unapplied(OWNERSHIP_VERSION) => {
                 let right =
-                    open_dump(&snapshot).map_err(|error| bad_command(error.to_string()))?.0.descriptor;
+                    open_snapshot(&snapshot).map_err(|error| bad_command(error.to_string()))?.0.descriptor;
                 if !can_absorb(&right.range.start, right.epoch.range) {
                     return Err(RETRY_LATER);
                 }
@@ -64,8 +64,8 @@ impl Replica {
             let (mut cx, work) = self.context(now, outbox);
             if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
                 let entry = OwnershipEntry::Freeze(self.applied.index).encode();
-                if let Err(refusal) = self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry) {
-                    outbox.answer(id, Answer::Refused(refusal));
+                if let Err(rejection) = self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry) {
+                    outbox.answer(id, Answer::Rejected(rejection));
                 }
             }
         }

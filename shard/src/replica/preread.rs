@@ -11,7 +11,7 @@
 use super::state::Replica;
 use crate::message::command::transaction::STEP_VERSION;
 use crate::message::command::{CommandHead, as_plain};
-use crate::message::request::{Answer, Refusal, RequestId};
+use crate::message::request::{Answer, Rejection, RequestId};
 use crate::state::outbox::{TurnOutbox, Waiter};
 use floe_raft::Nanos;
 
@@ -41,11 +41,11 @@ impl Replica {
         let Some((_, command)) = self.work.held.pop_front_if(|(first, _)| *first == id) else { return };
         self.work.held_bytes -= command.len();
         let proposed = match error {
-            Some(reason) => Err(Refusal::Unavailable { reason }),
+            Some(reason) => Err(Rejection::Unavailable { reason }),
             None => self.propose_command(now, id, command, outbox),
         };
-        if let Err(refusal) = proposed {
-            outbox.answer(id, Answer::Refused(refusal));
+        if let Err(rejection) = proposed {
+            outbox.answer(id, Answer::Rejected(rejection));
         }
     }
 

@@ -17,7 +17,7 @@ use crate::message::config::ShardConfig;
 use crate::message::ids::{NodeId, ShardId};
 use crate::message::ownership::Service;
 use crate::message::request::{
-    Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned,
+    Answer, BusyReason, Consistency, Query, Rejection, RequestId, UnknownReason, Versioned,
 };
 use crate::state::context::ApplyOutcome;
 use crate::state::outbox::{DeferredRead, TurnOutbox, Waiter};
@@ -33,13 +33,13 @@ use std::time::Duration;
 pub(super) type HeldCommand = (RequestId, Bytes);
 
 impl Replica {
-    pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_leads(&self) -> Result<(), Rejection> {
         if self.raft.is_leader() { Ok(()) } else { Err(self.descriptor.not_leader(self.raft.leader())) }
     }
 
     /// Validates a command's range epoch, encoding, limits and keys before it is proposed.
-    pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Refusal> {
-        let malformed = |reason| Refusal::BadCommand { reason };
+    pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Rejection> {
+        let malformed = |reason| Rejection::BadCommand { reason };
         let Some((head, payload)) = CommandHead::split(command) else {
             return Err(malformed("the command is shorter than its header".to_owned()));
         };
@@ -51,7 +51,7 @@ impl Replica {
         }
         let is_step = CommandHead::version_of(command) >= STEP_VERSION;
         if self.is_corrupt() && (is_step || !self.machine.internals().can_apply_despite_corruption(payload)) {
-            return Err(self.impairment_refusal());
+            return Err(self.impairment_rejection());
         }
         if is_step {
             // A step was built or checked by a node, and every replica validates it when it applies it.
@@ -82,8 +82,9 @@ impl Replica {
         kind: EntryKind,
         version: u8,
         data: Bytes,
-    ) -> Result<(), Refusal> {
-        let mark = self.raft.propose(now, kind, version, data).map_err(|why| self.descriptor.refusal(why))?;
+    ) -> Result<(), Rejection> {
+        let mark =
+            self.raft.propose(now, kind, version, data).map_err(|why| self.descriptor.rejection(why))?;
         self.proposals.push(mark, id);
         Ok(())
     }
@@ -96,7 +97,7 @@ impl Replica {
         command: Bytes,
         config: &ShardConfig,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
         // Writes to the meta shard are never held. The placement driver waits for no answer, so it would not notice
         // if a held write were rejected later.
@@ -104,7 +105,7 @@ impl Replica {
             return self.propose_command(now, id, command, outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
-            return Err(Refusal::Busy(BusyReason::UncommittedBytes));
+            return Err(Rejection::Busy(BusyReason::UncommittedBytes));
         }
         self.hold(id, command);
         Ok(())
@@ -127,8 +128,8 @@ impl Replica {
             }
             self.work.held.pop_front();
             self.work.held_bytes -= command.len();
-            if let Err(refusal) = self.propose_command(now, id, command, outbox) {
-                outbox.answer(id, Answer::Refused(refusal));
+            if let Err(rejection) = self.propose_command(now, id, command, outbox) {
+                outbox.answer(id, Answer::Rejected(rejection));
             }
         }
     }
@@ -144,7 +145,7 @@ impl Replica {
         id: RequestId,
         command: Bytes,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let version = CommandHead::version_of(&command);
         if self.has_transactions() || version > STEP_VERSION {
             self.check_leads()?;
@@ -185,7 +186,7 @@ impl Replica {
                 ProposalOutcome::Applied => {
                     self.answer_for(applied, self.system.ownership.versioned(self.applied).index)
                 }
-                ProposalOutcome::Overwritten => Answer::Refused(Refusal::Overwritten),
+                ProposalOutcome::Overwritten => Answer::Rejected(Rejection::Overwritten),
             };
             if self.work.participant.has_leader_locks() {
                 self.work.participant.on_answered(id, &answer);
@@ -215,13 +216,13 @@ impl Replica {
         let transfer = work.leadership_transfer.take().map(|(id, _)| id);
         let member_change = work.requested_change.take().and_then(|change| change.id);
         for id in held.chain(reads).chain(transfer).chain(member_change) {
-            outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
+            outbox.answer(id, Answer::Rejected(Rejection::NotLeader { leader: None }));
         }
         work.held_bytes = 0;
 
         // A command after a `Freeze` entry has no effect, so a frozen shard can reject it definitely.
         let answer = match self.system.ownership.service {
-            Service::Frozen => Answer::Refused(self.descriptor.wrong_epoch()),
+            Service::Frozen => Answer::Rejected(self.descriptor.wrong_epoch()),
             _ => Answer::Unknown(UnknownReason::LeadershipLost),
         };
         while let Some(id) = self.proposals.skip(Index::MAX) {
@@ -238,11 +239,11 @@ impl Replica {
         (fresh_at > 0).then(|| now.saturating_sub(fresh_at))
     }
 
-    /// The refusal for a read that could not obtain a read index.
-    pub(crate) fn read_refusal(&self, consistency: Consistency, now: Nanos) -> Refusal {
+    /// The rejection for a read that could not obtain a read index.
+    pub(crate) fn read_rejection(&self, consistency: Consistency, now: Nanos) -> Rejection {
         match consistency {
             Consistency::Stale { .. } => {
-                Refusal::TooStale { age: self.age_ns(now).map(Duration::from_nanos) }
+                Rejection::TooStale { age: self.age_ns(now).map(Duration::from_nanos) }
             }
             Consistency::Linearizable | Consistency::LinearizableLocal => {
                 self.descriptor.not_leader(self.raft.leader())
@@ -252,9 +253,9 @@ impl Replica {
 
     /// Checks that this replica may serve the read now. It runs again after any wait, because the range may have
     /// changed.
-    pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
+    pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Rejection> {
         if self.defers_to_others() || self.is_lost() {
-            return Err(self.impairment_refusal());
+            return Err(self.impairment_rejection());
         }
         let mut serves = self.serves(read.range_epoch);
         if_planted!(Bug::FrozenShardRead if !serves => serves = read.range_epoch == self.descriptor.epoch.range);
@@ -266,7 +267,7 @@ impl Replica {
             ReadKind::Custom { key, .. } => key,
             _ if !self.machine.has_rows() => {
                 let reason = "the state machine has no rows to get or scan: use `Client::query`".into();
-                return Err(Refusal::BadCommand { reason });
+                return Err(Rejection::BadCommand { reason });
             }
             ReadKind::Query(Query::Get { key }) => key,
             _ => return Ok(()),
@@ -282,18 +283,18 @@ impl Replica {
             return None;
         }
 
-        if let Err(refusal) = self.check_read(&read) {
-            return Some(count_read(Answer::Refused(refusal), outbox));
+        if let Err(rejection) = self.check_read(&read) {
+            return Some(count_read(Answer::Rejected(rejection), outbox));
         }
 
         // A request that may have to queue behind other transactions is served by the participant.
         if matches!(&read.kind, ReadKind::Leader(request) if request.may_wait()) {
-            if let Err(refusal) = self.check_leads() {
-                return Some(Answer::Refused(refusal));
+            if let Err(rejection) = self.check_leads() {
+                return Some(Answer::Rejected(rejection));
             }
             let served =
                 self.with_participant(now, outbox, |participant, cx| participant.serve_or_queue(read, cx));
-            return served.err().map(Answer::Refused);
+            return served.err().map(Answer::Rejected);
         }
 
         let PendingRead { id, kind, .. } = if self.has_transactions() {
@@ -301,7 +302,7 @@ impl Replica {
                 Ok(Some(read)) => read,
                 // The read waits for a lock, and the participant has taken it over.
                 Ok(None) => return None,
-                Err(refusal) => return Some(count_read(Answer::Refused(refusal), outbox)),
+                Err(rejection) => return Some(count_read(Answer::Rejected(rejection), outbox)),
             }
         } else {
             read
@@ -310,7 +311,7 @@ impl Replica {
         let answer = match kind {
             ReadKind::Leader(request) => {
                 let served = self.serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox);
-                return served.err().map(Answer::Refused);
+                return served.err().map(Answer::Rejected);
             }
             ReadKind::Query(query) => self.read(id, query, outbox)?,
             ReadKind::Custom { key, payload } => self.query(id, &key, &payload, outbox)?,
@@ -348,8 +349,8 @@ impl Replica {
         }
         Some(match self.machine.query(key, payload, &self.descriptor.range) {
             Ok(value) => QueryResult::Value(Some(Versioned { version: 0, value })).into_custom_answer(),
-            Err(BadPayload::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
-            Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
+            Err(BadPayload::OutOfRange) => Answer::Rejected(self.descriptor.out_of_range()),
+            Err(BadPayload::Malformed(reason)) => Answer::Rejected(Rejection::BadCommand { reason }),
         })
     }
 
@@ -375,7 +376,7 @@ impl Replica {
             } else if !may_serve {
                 outbox.callers.answer(
                     id,
-                    Answer::Refused(self.read_refusal(read.consistency, now)),
+                    Answer::Rejected(self.read_rejection(read.consistency, now)),
                     &mut out.answers,
                 );
             } else if let Some(answer) = self.serve(now, read, outbox) {
@@ -392,7 +393,7 @@ impl Replica {
     /// Redirects the reads that wait for entries to other replicas, because this one is not catching up.
     pub(crate) fn redirect_reads(&mut self, outbox: &mut TurnOutbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
-            outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: self.shard }));
+            outbox.answer(read.id, Answer::Rejected(Rejection::AskAnother { shard: self.shard }));
         }
     }
 
@@ -409,18 +410,18 @@ impl Replica {
         id: RequestId,
         to: NodeId,
     ) -> Result<(), Answer> {
-        self.check_leads().map_err(Answer::Refused)?;
-        let not_a_member = || Answer::Refused(Refusal::NotAMember { node: to });
+        self.check_leads().map_err(Answer::Rejected)?;
+        let not_a_member = || Answer::Rejected(Rejection::NotAMember { node: to });
         let target = self.descriptor.replica_on(to).ok_or_else(not_a_member)?.replica;
         if target == self.id {
             return Err(Answer::Done);
         }
         if self.work.leadership_transfer.is_some() {
-            return Err(Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+            return Err(Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
         }
         self.raft.transfer_leadership(now, target).map_err(|why| match why {
             Refused::NotAVoter => not_a_member(),
-            why => Answer::Refused(self.descriptor.refusal(why)),
+            why => Answer::Rejected(self.descriptor.rejection(why)),
         })?;
         self.work.leadership_transfer = Some((id, target));
         Ok(())
@@ -431,7 +432,7 @@ impl Replica {
         let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
         let request = &mut self.work.leadership_transfer;
         if is_given_up && let Some((id, _)) = request.take() {
-            outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+            outbox.answer(id, Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
         }
     }
 
@@ -451,7 +452,7 @@ impl Replica {
             let answer = if leader == target {
                 Answer::Done
             } else {
-                Answer::Refused(self.descriptor.not_leader(new.leader))
+                Answer::Rejected(self.descriptor.not_leader(new.leader))
             };
             outbox.callers.answer(id, answer, &mut out.answers);
         }

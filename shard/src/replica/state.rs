@@ -24,7 +24,7 @@ use crate::message::descriptor::{Descriptor, KeyRange};
 use crate::message::ids::{NodeId, ShardId};
 use crate::message::ownership::OWNERSHIP_VERSION;
 use crate::message::record::{Record, ShardState};
-use crate::message::request::{Answer, BusyReason, Refusal, Versioned};
+use crate::message::request::{Answer, BusyReason, Rejection, Versioned};
 use crate::message::split::SPLIT_VERSION;
 use crate::state::context::ApplyOutcome;
 use crate::state::outbox::TurnOutbox;
@@ -530,7 +530,9 @@ impl Replica {
         }
         let is_routed_right = self.serves(head.range_epoch);
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.system.sessions.admit(stamp)) {
-            return ApplyOutcome::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
+            return ApplyOutcome::Answered(Box::new(Answer::Rejected(Rejection::Busy(
+                BusyReason::LogMemory,
+            ))));
         }
 
         let index = entry.mark.index;
@@ -566,7 +568,7 @@ impl Replica {
         };
 
         // Most commands return here without building an answer, because only the proposer needs one. A reply or a
-        // refusal must be read from the machine now, and every replica must record an exactly-once result.
+        // rejection must be read from the machine now, and every replica must record an exactly-once result.
         let answer = match applied {
             ApplyOutcome::Command(CommandResult::Written) if head.wants_reply => {
                 // The machine sees a step's additions only as puts, so it does not know their sums.
@@ -574,7 +576,7 @@ impl Replica {
                 Answer::Value(Some(Versioned { version, value }))
             }
             ApplyOutcome::Command(CommandResult::Malformed) => match self.machine.refusal() {
-                Some(reason) => Answer::Refused(Refusal::BadCommand { reason }),
+                Some(reason) => Answer::Rejected(Rejection::BadCommand { reason }),
                 None => self.answer_for(&applied, version),
             },
             ApplyOutcome::Command(_) | ApplyOutcome::WrongEpoch if head.stamp.is_some() => {
@@ -630,9 +632,9 @@ impl Replica {
                 Answer::ConditionFailed { condition: *condition }
             }
             ApplyOutcome::Command(CommandResult::OutOfRange) => {
-                Answer::Refused(self.descriptor.out_of_range())
+                Answer::Rejected(self.descriptor.out_of_range())
             }
-            ApplyOutcome::Command(CommandResult::Malformed) => Answer::Refused(Refusal::BadCommand {
+            ApplyOutcome::Command(CommandResult::Malformed) => Answer::Rejected(Rejection::BadCommand {
                 reason: "not a command of this shard's state machine".into(),
             }),
             ApplyOutcome::Command(CommandResult::Pending)
@@ -640,7 +642,7 @@ impl Replica {
             | ApplyOutcome::Locked => {
                 panic!("{}: responding before the command is applied", self.shard)
             }
-            ApplyOutcome::WrongEpoch => Answer::Refused(self.descriptor.wrong_epoch()),
+            ApplyOutcome::WrongEpoch => Answer::Rejected(self.descriptor.wrong_epoch()),
             ApplyOutcome::Answered(answer) => (**answer).clone(),
             ApplyOutcome::Nothing => Answer::Done,
         }

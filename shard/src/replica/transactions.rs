@@ -9,7 +9,7 @@ use super::work::PendingWork;
 use crate::message::archive::Aligned;
 use crate::message::command::CommandHead;
 use crate::message::command::transaction::{Cleanup, TransactionStep};
-use crate::message::request::{Answer, Refusal, RequestId};
+use crate::message::request::{Answer, Rejection, RequestId};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::outbox::TurnOutbox;
 use crate::state::transaction::{Blocked, Participant, StepEntry, ViewNote};
@@ -23,11 +23,11 @@ impl Replica {
         self.work.participant.has_leader_locks() || self.system.locks.bytes() > 0
     }
 
-    pub(crate) fn check_supports_transactions(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_supports_transactions(&self) -> Result<(), Rejection> {
         if self.machine.internals().supports_transactions() {
             return Ok(());
         }
-        Err(Refusal::BadCommand { reason: "the state machine does not support transactions".into() })
+        Err(Rejection::BadCommand { reason: "the state machine does not support transactions".into() })
     }
 
     /// Calls the participant. Nothing is allocated if it stays idle, as it usually does on a follower.
@@ -72,7 +72,7 @@ impl Replica {
         id: RequestId,
         cleanup: Cleanup,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if outbox.takes_transaction_shortcuts && cleanup.may_be_deferred() {
             self.with_participant(now, outbox, |participant, cx| participant.defer(id, cleanup, cx));
             return Ok(());
@@ -117,14 +117,14 @@ impl Replica {
         cleanup: Cleanup,
         outbox: &mut TurnOutbox,
     ) {
-        let Err(refusal) = self.propose_cleanup(now, requests[0], cleanup.clone(), outbox) else {
+        let Err(rejection) = self.propose_cleanup(now, requests[0], cleanup.clone(), outbox) else {
             for &request in &requests[1..] {
                 self.proposals.push(self.raft.last_mark(), request);
             }
             return;
         };
         for &request in requests {
-            outbox.answer(request, Answer::Refused(refusal.clone()));
+            outbox.answer(request, Answer::Rejected(rejection.clone()));
         }
         // Without the entry, a command that passed these locks would run into them when it is applied.
         if let Some(leader) = self.work.participant.leader() {
@@ -140,7 +140,7 @@ impl Replica {
         id: RequestId,
         cleanup: Cleanup,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let command = TransactionStep::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
         self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
         outbox.stats.proposals += 1;

@@ -32,7 +32,7 @@ use crate::message::command::BATCH_BYTES_MAX;
 use crate::message::command::transaction::TransactionId;
 use crate::message::descriptor::Descriptor;
 use crate::message::ownership::{Frozen, MERGE_BYTES_MAX, SerializedState, Service};
-use crate::message::request::{Answer, Refusal, RequestId};
+use crate::message::request::{Answer, Rejection, RequestId};
 use crate::state::context::ReplicaContext;
 use crate::state::locks::LockTable;
 use crate::state::outbox::Waiter;
@@ -50,7 +50,7 @@ const RESEND_INTERVAL_NS: Nanos = 1_000_000_000;
 /// How long an attempt waits for existing locks while writers continue. It is also the pause after an attempt that
 /// blocked writers without success.
 const BACKOFF_NS: Nanos = 4 * WRITERS_BLOCKED_NS_MAX;
-pub(crate) const RETRY_LATER: Refusal = Refusal::Merging;
+pub(crate) const RETRY_LATER: Rejection = Rejection::Merging;
 
 /// The progress of the right shard's leader in a merge into its left neighbour.
 #[derive(Default)]
@@ -111,7 +111,7 @@ impl Merge {
         now: Nanos,
         request: FreezeRequest,
         locks: &LockTable,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if self.0.is_some() {
             return Err(RETRY_LATER);
         }
@@ -134,7 +134,7 @@ impl Merge {
             if holders.is_empty() || may_freeze(cx.system) {
                 *state = MergeState::Measuring(*request, Measurement::default());
             } else if now >= *until || !cx.is_leading {
-                cx.outbox.answer(request.id, Answer::Refused(RETRY_LATER));
+                cx.outbox.answer(request.id, Answer::Rejected(RETRY_LATER));
                 self.0 = None;
                 return None;
             }
@@ -148,7 +148,7 @@ impl Merge {
             match progress {
                 Ok(MeasurementProgress::Unfinished) => return None,
                 Ok(MeasurementProgress::Fits) => freeze = Some(request.id),
-                Err(refusal) => cx.outbox.answer(request.id, Answer::Refused(refusal)),
+                Err(rejection) => cx.outbox.answer(request.id, Answer::Rejected(rejection)),
             }
             // An earlier `Freeze` may have ended this attempt. Fall through to the sending states, because an idle
             // shard gets no further turn.
@@ -181,7 +181,7 @@ impl Merge {
 
 impl Measurement {
     /// Evaluates a finished job, and starts the next one if necessary.
-    fn advance(&mut self, cx: &mut ReplicaContext<'_>) -> Result<MeasurementProgress, Refusal> {
+    fn advance(&mut self, cx: &mut ReplicaContext<'_>) -> Result<MeasurementProgress, Rejection> {
         let is_stable = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
         if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
             if let Some(Err(error)) = snapshot.get() {
@@ -189,7 +189,7 @@ impl Measurement {
                     return Err(RETRY_LATER);
                 }
                 let reason = format!("the right side, shard {}, {error}", cx.descriptor.shard.0);
-                return Err(Refusal::BadCommand { reason });
+                return Err(Rejection::BadCommand { reason });
             }
             if is_stable && index == cx.applied.index {
                 return Ok(MeasurementProgress::Fits);

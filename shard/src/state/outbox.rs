@@ -20,12 +20,12 @@ use crate::machine::{Job, JobDone, QueryResult, StateView};
 use crate::message::activity::{Activity, ActivityKind};
 use crate::message::descriptor::Descriptor;
 use crate::message::ids::{CoreAddr, ShardId};
-use crate::message::leader_request::{ChangesFound, ChangesReply, LeaderReply, Page};
+use crate::message::leader_request::{ChangesFound, ChangesResponse, LeaderResponse, Page};
 use crate::message::ownership::SerializedState;
 use crate::message::peer::PeerMessage;
-use crate::message::request::{Answer, Query, Refusal, RequestId};
+use crate::message::request::{Answer, Query, Rejection, RequestId};
 use crate::message::status::Stats;
-use crate::state::output::{DumpRead, DumpRemove, DumpSave, Event, Output, RefusedMessage};
+use crate::state::output::{Event, Output, RejectedMessage, SnapshotRead, SnapshotRemove, SnapshotSave};
 use crate::state::sink::Sink;
 use bytes::Bytes;
 use callers::Callers;
@@ -36,7 +36,7 @@ use read_budget::ReadBudget;
 use std::collections::BTreeMap;
 
 /// The most invalid messages that one turn reports individually.
-const REFUSED_REPORTED_MAX: usize = 4;
+const REJECTED_REPORTED_MAX: usize = 4;
 
 /// What is waiting for a job's result.
 pub(crate) enum Waiter {
@@ -81,7 +81,7 @@ pub(crate) struct TurnOutbox {
     jobs: BTreeMap<u64, Waiter>,
     last_job: u64,
     last_number: u64,
-    refused_in_turn: usize,
+    rejected_in_turn: usize,
     /// A request whose reply is in here stays open until the end of the turn.
     pub(crate) events: Vec<Event>,
     /// Events for the log output. They are kept apart because they must not cause a turn.
@@ -128,23 +128,26 @@ impl TurnOutbox {
         match done {
             Ok(JobDone::Read(found)) => self.answer(id, answer(found)),
             Ok(other) => panic!("a read completed with {other:?}"),
-            Err(reason) => self.answer(id, Answer::Refused(Refusal::Unavailable { reason })),
+            Err(reason) => self.answer(id, Answer::Rejected(Rejection::Unavailable { reason })),
         }
     }
 
-    pub(crate) fn reply(&mut self, id: RequestId, reply: LeaderReply) {
-        self.events.push(Event::Reply(id, reply));
+    pub(crate) fn respond(&mut self, id: RequestId, response: LeaderResponse) {
+        self.events.push(Event::Response(id, response));
     }
 
-    pub(crate) fn reply_changes(&mut self, id: RequestId, version: u64, found: ChangesFound) {
+    pub(crate) fn respond_with_changes(&mut self, id: RequestId, version: u64, found: ChangesFound) {
         self.gaps += u64::from(matches!(found, ChangesFound::Gap(_)));
         self.read_budget.spend(found.size());
-        self.reply(id, LeaderReply::Changes(ChangesReply { origin: self.origin, version, found }.into()));
+        self.respond(
+            id,
+            LeaderResponse::Changes(ChangesResponse { origin: self.origin, version, found }.into()),
+        );
     }
 
-    pub(crate) fn reply_conflict(&mut self, id: RequestId, read: Option<usize>) {
+    pub(crate) fn respond_with_conflict(&mut self, id: RequestId, read: Option<usize>) {
         self.conflicts += 1;
-        self.reply(id, LeaderReply::Broken { read: read.map(|at| at as u32) });
+        self.respond(id, LeaderResponse::Broken { read: read.map(|at| at as u32) });
     }
 
     /// Reports something for the log output.
@@ -167,16 +170,16 @@ impl TurnOutbox {
         has_room
     }
 
-    pub(crate) fn save_snapshot(&mut self, save: DumpSave) {
+    pub(crate) fn save_snapshot(&mut self, save: SnapshotSave) {
         self.events.push(Event::SaveSnapshot(save));
     }
 
-    pub(crate) fn read_snapshot(&mut self, read: DumpRead) {
+    pub(crate) fn read_snapshot(&mut self, read: SnapshotRead) {
         self.events.push(Event::ReadSnapshot(read));
     }
 
     pub(crate) fn remove_snapshot(&mut self, shard: ShardId, replica: ReplicaId, generation: u64) {
-        self.events.push(Event::RemoveSnapshot(DumpRemove { shard, replica, generation }));
+        self.events.push(Event::RemoveSnapshot(SnapshotRemove { shard, replica, generation }));
     }
 
     pub(crate) fn create_replica(&mut self, descriptor: Descriptor) {
@@ -184,11 +187,11 @@ impl TurnOutbox {
     }
 
     /// Counts a message that no correct peer would send. The first few of each turn are reported.
-    pub(crate) fn refuse(&mut self, refused: RefusedMessage) {
+    pub(crate) fn reject(&mut self, refused: RejectedMessage) {
         self.stats.messages_refused += 1;
-        if self.refused_in_turn < REFUSED_REPORTED_MAX {
-            self.refused_in_turn += 1;
-            self.events.push(Event::Refused(refused));
+        if self.rejected_in_turn < REJECTED_REPORTED_MAX {
+            self.rejected_in_turn += 1;
+            self.events.push(Event::Rejected(refused));
         }
     }
 
@@ -231,11 +234,11 @@ impl TurnOutbox {
             return;
         }
         for event in &self.events {
-            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
+            if let Event::Response(id, _) | Event::Resumed(id, _) = event {
                 self.callers.close(*id);
             }
         }
-        self.refused_in_turn = 0;
+        self.rejected_in_turn = 0;
         // These lists are taken, so that a burst leaves no large buffer behind.
         out.events.extend(std::mem::take(&mut self.notices));
         out.events.extend(std::mem::take(&mut self.events));

@@ -8,7 +8,7 @@ use crate::message::activity::Activity;
 use crate::message::check::CheckedState;
 use crate::message::descriptor::Descriptor;
 use crate::message::ids::{CoreAddr, NodeId, ShardId};
-use crate::message::leader_request::{LeaderReply, TransactionRecovery};
+use crate::message::leader_request::{LeaderResponse, TransactionRecovery};
 use crate::message::ownership::Frozen;
 use crate::message::peer::{PeerBatch, PeerMessage};
 use crate::message::request::{Answer, RequestId};
@@ -28,8 +28,7 @@ pub struct PersistToken {
 }
 
 /// A request to save a snapshot as a file, on a background thread.
-#[doc(alias = "SnapshotSave")]
-pub struct DumpSave {
+pub struct SnapshotSave {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
@@ -45,8 +44,7 @@ pub struct DumpSave {
 
 /// A request to read a chunk of a saved snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(alias = "SnapshotRead")]
-pub struct DumpRead {
+pub struct SnapshotRead {
     /// The token to pass back with the result.
     pub token: u64,
     /// The shard.
@@ -63,8 +61,7 @@ pub struct DumpRead {
 
 /// A request to remove a snapshot's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(alias = "SnapshotRemove")]
-pub struct DumpRemove {
+pub struct SnapshotRemove {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
@@ -99,7 +96,7 @@ impl fmt::Display for Fault {
 
 /// A peer's message that was rejected as invalid. It had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RefusedMessage {
+pub struct RejectedMessage {
     /// The sender.
     pub peer: CoreAddr,
     /// The shard.
@@ -112,8 +109,8 @@ pub struct RefusedMessage {
 
 /// Work or news that most turns do not have.
 pub enum Event {
-    /// The reply to a `LeaderRequest`. Refusals and the results of cleanups are delivered as answers instead.
-    Reply(RequestId, LeaderReply),
+    /// The reply to a `LeaderRequest`. Rejections and the results of cleanups are delivered as answers instead.
+    Response(RequestId, LeaderResponse),
     /// The worker must retain this view, and identify it in the reply to the `Resume` request.
     Resumed(RequestId, Box<PauseView>),
     /// A job to run in the background. Report its result with [`crate::MultiRaft::job_done`].
@@ -125,12 +122,12 @@ pub enum Event {
         /// Whether it stages a chunk of an incoming snapshot. That can take long, so reads should not queue behind it.
         is_long: bool,
     },
-    /// A snapshot to save. Report the result with [`crate::MultiRaft::dump_saved`].
-    SaveSnapshot(DumpSave),
-    /// A snapshot chunk to read. Report the result with [`crate::MultiRaft::dump_read`].
-    ReadSnapshot(DumpRead),
+    /// A snapshot to save. Report the result with [`crate::MultiRaft::snapshot_saved`].
+    SaveSnapshot(SnapshotSave),
+    /// A snapshot chunk to read. Report the result with [`crate::MultiRaft::snapshot_read`].
+    ReadSnapshot(SnapshotRead),
     /// A snapshot file to remove. No report is needed.
-    RemoveSnapshot(DumpRemove),
+    RemoveSnapshot(SnapshotRemove),
     /// A leader has ordered this core to create a replica. See [`crate::MultiRaft::create`].
     Create(Descriptor),
     /// The shard's replica on this core was destroyed.
@@ -144,7 +141,7 @@ pub enum Event {
     /// A replica has applied the entry of a consistency check.
     Checked(Box<CheckedState>),
     /// An invalid message, for the operator. Only a few per turn are reported, and [`crate::Stats`] counts all.
-    Refused(RefusedMessage),
+    Rejected(RejectedMessage),
     /// This shard's follower on that core has lost entries that it had acknowledged.
     EntriesLost(ShardId, CoreAddr),
     /// The disk has no room for this shard's snapshot of that many bytes.

@@ -9,7 +9,7 @@
 //! then leads, it has to report a gap to a consumer that is behind. Consumers are therefore told the current
 //! version immediately by a new leader, before a leadership transfer, and otherwise within a second.
 
-use crate::message::leader_request::{ChangesFound, LeaderReply, PollPiece, WaitPolicy};
+use crate::message::leader_request::{ChangesFound, LeaderResponse, PollPiece, WaitPolicy};
 use crate::message::request::RequestId;
 use crate::state::locks::SpanIndex;
 use crate::state::outbox::TurnOutbox;
@@ -67,7 +67,7 @@ impl ParkedPolls {
         // This happens once per consumer and tenure. If every poll that is behind were answered at once, an idle
         // consumer would poll in a loop while other keys are written.
         if known < self.first_version {
-            return outbox.reply_changes(id, version, ChangesFound::Nothing);
+            return outbox.respond_with_changes(id, version, ChangesFound::Nothing);
         }
         let number = outbox.next_number();
         debug_assert!(self.polls.keys().next_back() < Some(&number), "poll {number} is out of arrival order");
@@ -126,7 +126,7 @@ impl ParkedPolls {
                     Some((last_pieces, last_read)) if last_pieces == pieces => last_read,
                     _ => buffer.read(&pieces, WaitPolicy::Write, newest),
                 };
-                outbox.reply_changes(id, version, found.clone());
+                outbox.respond_with_changes(id, version, found.clone());
                 last = Some((pieces, (version, found)));
             }
             if self.polls.is_empty() {
@@ -152,14 +152,14 @@ impl ParkedPolls {
     /// longer speak for these keys.
     pub(crate) fn end_all(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
-            outbox.reply(poll.id, LeaderReply::Resend);
+            outbox.respond(poll.id, LeaderResponse::Resend);
         }
     }
 
     fn end_oldest(&mut self, outbox: &mut TurnOutbox) {
         let oldest = *self.polls.keys().next().expect("a poll is parked");
         let ParkedPoll { id, version, .. } = self.take(oldest);
-        outbox.reply_changes(id, version, ChangesFound::Nothing);
+        outbox.respond_with_changes(id, version, ChangesFound::Nothing);
     }
 
     /// Removes a poll, and advances it to the version up to which no change has concerned it.

@@ -53,7 +53,7 @@ use floe_raft::{Index, if_planted};
 
 use crate::message::command::Stamp;
 use crate::message::cursor::Cursor;
-use crate::message::request::{Answer, REPLY_BYTES_MAX, Refusal};
+use crate::message::request::{Answer, REPLY_BYTES_MAX, Rejection};
 use session::{Session, StoredResult, TableSize};
 
 /// The most bytes that the encoded sessions may take before the first [`Expiry`].
@@ -87,7 +87,8 @@ impl SessionTable {
     /// been.
     pub(crate) fn recall(&self, stamp: Stamp) -> Option<Answer> {
         let horizon = self.horizon_of(stamp.handle);
-        let forgotten = (stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon }));
+        let forgotten =
+            (stamp.number <= horizon).then_some(Answer::Rejected(Rejection::Forgotten { horizon }));
         self.get(stamp).or(forgotten)
     }
 
@@ -168,7 +169,7 @@ impl SessionTable {
         session.is_overtaken(stamp.number) || session.droppable(stamp.lowest_open) != TableSize::ZERO
     }
 
-    /// Stores the answer to the admitted write at `index`, unless it is a refusal.
+    /// Stores the answer to the admitted write at `index`, unless it is a rejection.
     pub(crate) fn record(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
         let expires = self.expires();
         let Some(stored) = StoredResult::of(stamp.number, answer, expires) else { return };

@@ -49,12 +49,10 @@ fn head_bytes_max(version: u32) -> usize {
 /// The reason why some bytes are not a valid snapshot. None of their content may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[doc(alias = "SnapshotError")]
-pub enum DumpError {
+pub enum SnapshotError {
     /// The bytes do not begin with the snapshot magic.
-    #[doc(alias = "NotASnapshot")]
     #[error("not a snapshot")]
-    NotADump,
+    NotASnapshot,
     /// The snapshot has a format version that this release does not know.
     #[error("snapshot version {0} is unknown to this build")]
     Version(u32),
@@ -131,13 +129,12 @@ fn new_digest() -> Digest {
 }
 
 /// Builds a snapshot file from a header and a body that is already in memory.
-#[doc(alias = "encode_snapshot")]
-pub fn encode_dump(head: &DumpHead, body: &Bytes) -> Vec<u8> {
-    encode_dump_with(head, &[], body)
+pub fn encode_snapshot(head: &DumpHead, body: &Bytes) -> Vec<u8> {
+    encode_snapshot_with(head, &[], body)
 }
 
-/// Like [`encode_dump`], but includes an encoded session table ([`Results`]).
-pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
+/// Like [`encode_snapshot`], but includes an encoded session table ([`Results`]).
+pub fn encode_snapshot_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
     let file = Box::new(SnapshotFile::new(head, results, Box::new(body.clone())));
     let mut bytes = Vec::new();
     file.write(&mut bytes).expect("writing to memory cannot fail");
@@ -182,17 +179,16 @@ fn encode_head(head: &DumpHead, sessions: &[u8]) -> Vec<u8> {
 /// Verifies a complete snapshot file in one pass, and returns its header and body. The body is not copied.
 ///
 /// # Errors
-/// A [`DumpError`] if the bytes are not exactly what was written.
-#[doc(alias = "open_snapshot")]
-pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
-    open_dump_with(bytes).map(|(head, _, body)| (head, body))
+/// A [`SnapshotError`] if the bytes are not exactly what was written.
+pub fn open_snapshot(bytes: &Bytes) -> Result<(DumpHead, Bytes), SnapshotError> {
+    open_snapshot_with(bytes).map(|(head, _, body)| (head, body))
 }
 
-/// Like [`open_dump`], but also returns the snapshot's session table.
+/// Like [`open_snapshot`], but also returns the snapshot's session table.
 ///
 /// # Errors
-/// As for `open_dump`.
-pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
+/// As for `open_snapshot`.
+pub fn open_snapshot_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), SnapshotError> {
     let mut reader = SnapshotReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
     Ok((reader.finish()?.clone(), Results(reader.system), body))
@@ -240,7 +236,7 @@ impl SnapshotReader {
     ///
     /// # Errors
     /// The header is invalid.
-    pub(crate) fn take(&mut self, part: &Bytes) -> Result<Bytes, DumpError> {
+    pub(crate) fn take(&mut self, part: &Bytes) -> Result<Bytes, SnapshotError> {
         let left = self.len.saturating_sub(FOOTER_BYTES as u64).saturating_sub(self.read);
         let checksummed_len = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         self.digest.update(&part[..checksummed_len]);
@@ -251,7 +247,7 @@ impl SnapshotReader {
     }
 
     /// Consumes the header bytes in this part, and returns their number.
-    fn take_head(&mut self, part: &[u8]) -> Result<usize, DumpError> {
+    fn take_head(&mut self, part: &[u8]) -> Result<usize, SnapshotError> {
         let before = self.head_bytes.len();
         let opening = part.len().min(OPENING_BYTES.saturating_sub(before));
         self.head_bytes.extend_from_slice(&part[..opening]);
@@ -260,7 +256,7 @@ impl SnapshotReader {
         if self.head_bytes.len() < head_len {
             return Ok(part.len());
         }
-        let (head, sessions) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
+        let (head, sessions) = decode_head(&self.head_bytes).ok_or(SnapshotError::Head)?;
         self.head = Some(head);
         self.system = sessions.0;
         self.head_len = head_len;
@@ -277,25 +273,25 @@ impl SnapshotReader {
     ///
     /// # Errors
     /// The file is truncated or corrupt.
-    pub(crate) fn finish(&self) -> Result<&DumpHead, DumpError> {
+    pub(crate) fn finish(&self) -> Result<&DumpHead, SnapshotError> {
         let Ok(should) = <[u8; FOOTER_BYTES]>::try_from(&self.footer[..]) else {
-            return Err(DumpError::Length { is: self.read });
+            return Err(SnapshotError::Length { is: self.read });
         };
-        let head = self.head.as_ref().ok_or(DumpError::Length { is: self.read })?;
+        let head = self.head.as_ref().ok_or(SnapshotError::Length { is: self.read })?;
         let is = self.digest.finalize();
         let should = u64::from_le_bytes(should);
         if is != should {
-            if_planted!(Bug::DumpNotChecked => return Ok(head));
-            return Err(DumpError::Checksum { is, should });
+            if_planted!(Bug::SnapshotNotChecked => return Ok(head));
+            return Err(SnapshotError::Checksum { is, should });
         }
         Ok(head)
     }
 }
 
 /// The length of the header that begins with `bytes`, or `None` if too few bytes have arrived to tell.
-fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
+fn head_len(bytes: &[u8]) -> Result<Option<usize>, SnapshotError> {
     if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
-        return Err(DumpError::NotADump);
+        return Err(SnapshotError::NotASnapshot);
     }
     let mut cursor = Cursor::new(bytes);
     let (Some(_), Some(version), Some(len)) = (cursor.take(MAGIC.len()), cursor.u32(), cursor.len32()) else {
@@ -305,8 +301,8 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
         VERSION..=VERSION_WITH_EXPIRY if (FIXED_BYTES..=head_bytes_max(version)).contains(&len) => {
             Ok(Some(len))
         }
-        VERSION..=VERSION_WITH_EXPIRY => Err(DumpError::Head),
-        _ => Err(DumpError::Version(version)),
+        VERSION..=VERSION_WITH_EXPIRY => Err(SnapshotError::Head),
+        _ => Err(SnapshotError::Version(version)),
     }
 }
 
@@ -356,7 +352,7 @@ mod tests {
     #[test]
     fn saved_snapshot_opens_with_same_header_and_body() {
         let (head, bytes) = sample();
-        let (opened, body) = open_dump(&bytes).unwrap();
+        let (opened, body) = open_snapshot(&bytes).unwrap();
         assert_eq!(opened, head);
         MemoryStore::new().restore(&body).unwrap();
     }
@@ -364,7 +360,7 @@ mod tests {
     #[test]
     fn reader_accepts_input_divided_at_any_offsets() {
         let (head, bytes) = sample();
-        let whole = open_dump(&bytes).unwrap().1;
+        let whole = open_snapshot(&bytes).unwrap().1;
         for first in 0..bytes.len() {
             for second in [first, first + 3, first + 9].map(|at| at.min(bytes.len())) {
                 let mut reader = SnapshotReader::new(bytes.len() as u64);
@@ -387,14 +383,14 @@ mod tests {
         for at in 0..bytes.len() {
             let mut corrupted = bytes.to_vec();
             corrupted[at] ^= 0x10;
-            assert!(open_dump(&Bytes::from(corrupted)).is_err(), "byte {at} flipped");
-            assert!(open_dump(&bytes.slice(..at)).is_err(), "cut at {at}");
+            assert!(open_snapshot(&Bytes::from(corrupted)).is_err(), "byte {at} flipped");
+            assert!(open_snapshot(&bytes.slice(..at)).is_err(), "cut at {at}");
         }
         let longer = Bytes::from([&bytes[..], &[0]].concat());
-        assert_matches!(open_dump(&longer), Err(DumpError::Checksum { .. }));
-        assert_eq!(open_dump(&Bytes::new()), Err(DumpError::Length { is: 0 }));
-        assert_eq!(open_dump(&bytes.slice(..50)), Err(DumpError::Length { is: 50 }));
-        assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotADump));
+        assert_matches!(open_snapshot(&longer), Err(SnapshotError::Checksum { .. }));
+        assert_eq!(open_snapshot(&Bytes::new()), Err(SnapshotError::Length { is: 0 }));
+        assert_eq!(open_snapshot(&bytes.slice(..50)), Err(SnapshotError::Length { is: 50 }));
+        assert_eq!(open_snapshot(&Bytes::from_static(b"something else")), Err(SnapshotError::NotASnapshot));
     }
 
     #[test]
@@ -403,6 +399,6 @@ mod tests {
         let mut endless = bytes.to_vec();
         endless[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         let mut reader = SnapshotReader::new(u64::MAX);
-        assert_eq!(reader.take(&Bytes::from(endless).slice(..16)), Err(DumpError::Head));
+        assert_eq!(reader.take(&Bytes::from(endless).slice(..16)), Err(SnapshotError::Head));
     }
 }

@@ -28,7 +28,7 @@ mod tests;
 
 pub use crate::message::command::changes::{ChangeRecord, ChangeRecords, RecordedChange};
 pub use crate::message::leader_request::{
-    ChangesFound, ChangesReply, ChangesRequest, PIECES_MAX, PollPiece, SHORT_REPLY_BYTES, WaitPolicy,
+    ChangesFound, ChangesRequest, ChangesResponse, PIECES_MAX, PollPiece, SHORT_RESPONSE_BYTES, WaitPolicy,
 };
 pub use buffer::WatchLimits;
 pub(crate) use buffer::{CHUNK_BYTES, ChangeBuffer};

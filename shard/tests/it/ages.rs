@@ -49,8 +49,8 @@ fn former_leader_does_not_overstate_age_of_rows_from_snapshot() {
     let route = Route { shard: S1, range_epoch: 1 };
     let node = &mut cluster.nodes[former];
     node.multi.submit_to_leader(now, RequestId(now), route, LeaderRequest::ReadMany(reads.into())).unwrap();
-    cluster.run_until("the read", |cluster| !cluster.nodes[former].replies.is_empty());
-    let LeaderReply::Pages(pages) = &cluster.nodes[former].replies[0] else { panic!("no pages") };
+    cluster.run_until("the read", |cluster| !cluster.nodes[former].responses.is_empty());
+    let LeaderResponse::Pages(pages) = &cluster.nodes[former].responses[0] else { panic!("no pages") };
     assert_eq!(&pages.pages[0].rows[0].2[..], b"new");
     assert!(
         pages.age_ns <= cluster.now - changed_after,

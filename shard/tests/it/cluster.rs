@@ -272,7 +272,7 @@ impl Cluster {
             if state.generation > 0 {
                 let (head, body);
                 (head, results, body) =
-                    open_dump_with(&before.snapshots[&(shard, state.generation)]).unwrap();
+                    open_snapshot_with(&before.snapshots[&(shard, state.generation)]).unwrap();
                 assert_eq!(head.mark, state.flushed);
                 machine.restore(&body).unwrap();
                 state.descriptor = head.descriptor.encode();

@@ -108,7 +108,7 @@ fn corrupt_snapshots_restore_without_panic_or_large_allocation() {
     let opened = Cell::new(0);
     let restored = Cell::new(0);
     let accepts = |bytes: Bytes| {
-        let Ok((_, body)) = open_dump(&bytes) else { return false };
+        let Ok((_, body)) = open_snapshot(&bytes) else { return false };
         opened.set(opened.get() + 1);
         let is_restored = MemoryStore::new().restore(&body).is_ok();
         restored.set(restored.get() + u32::from(is_restored));

@@ -24,7 +24,7 @@ fn deliver(cluster: &mut Cluster, node: usize, peer: usize, message: PeerMessage
 fn pulls(out: &Turns) -> Vec<u64> {
     let messages = out.sends.values().flat_map(|batch| &batch.messages);
     let offset = |message: &PeerMessage| match message {
-        PeerMessage::DumpPull { offset, .. } => Some(*offset),
+        PeerMessage::SnapshotPull { offset, .. } => Some(*offset),
         _ => None,
     };
     messages.filter_map(offset).collect()
@@ -47,13 +47,13 @@ fn unrequested_snapshot_chunk_aborts_transfer() {
     let membership = descriptor.membership();
     let mark = Mark::new(term, 1000);
     let head = DumpHead { shard: S1, mark, descriptor, membership };
-    let file = Bytes::from(encode_dump(&head, &Bytes::from(vec![0; 1 << 20])));
+    let file = Bytes::from(encode_snapshot(&head, &Bytes::from(vec![0; 1 << 20])));
     let len = file.len() as u64;
     let chunk = |offset: u64, len: u64| {
         let data = file.slice(offset.min(CHUNK) as usize..(offset.min(CHUNK) + len) as usize);
-        PeerMessage::DumpChunk { shard: S1, from, to, generation: 9, offset, data }
+        PeerMessage::SnapshotChunk { shard: S1, from, to, generation: 9, offset, data }
     };
-    let offer = PeerMessage::DumpOffer { shard: S1, from, to, term, generation: 9, mark, len };
+    let offer = PeerMessage::SnapshotOffer { shard: S1, from, to, term, generation: 9, mark, len };
     for unrequested in [chunk(CHUNK + 8, 8), chunk(CHUNK, 8), chunk(u64::MAX, CHUNK), chunk(3 * CHUNK, CHUNK)]
     {
         let out = deliver(&mut cluster, behind, leader, offer.clone());
@@ -86,14 +86,14 @@ fn message_in_name_of_another_nodes_replica_is_rejected() {
     let forged_messages = [
         PeerMessage::Raft { shard: S1, epoch, message: Message { body: Body::TimeoutNow, ..raised.clone() } },
         PeerMessage::Raft { shard: S1, epoch, message: raised },
-        PeerMessage::DumpOffer { shard: S1, from, to, term, generation: 9, mark, len: 1 << 20 },
-        PeerMessage::DumpPull { shard: S1, from, to, generation: 9, offset: 0, len: 4096 },
-        PeerMessage::DumpChunk { shard: S1, from, to, generation: 9, offset: 0, data: Bytes::new() },
+        PeerMessage::SnapshotOffer { shard: S1, from, to, term, generation: 9, mark, len: 1 << 20 },
+        PeerMessage::SnapshotPull { shard: S1, from, to, generation: 9, offset: 0, len: 4096 },
+        PeerMessage::SnapshotChunk { shard: S1, from, to, generation: 9, offset: 0, data: Bytes::new() },
     ];
     let why = Fault::ForeignReplica { node: addr(leader).node };
     for (count, forged) in (1..).zip(forged_messages) {
         let out = deliver(&mut cluster, victim, faulty, forged);
-        assert_eq!(out.refused, [RefusedMessage { peer: addr(faulty), shard: S1, from, why }]);
+        assert_eq!(out.refused, [RejectedMessage { peer: addr(faulty), shard: S1, from, why }]);
         assert!(
             out.sends.values().all(|batch| batch.messages.is_empty()),
             "the invalid message got a response"
@@ -128,7 +128,7 @@ fn append_contradicting_committed_log_is_rejected_and_reported() {
     let message = PeerMessage::Raft { shard: S1, epoch, message: Message { from, to, term, body } };
     let out = deliver(&mut cluster, victim, faulty, message);
     let why = Fault::Nonsense(Nonsense::ContradictsCommitted(mark));
-    assert_eq!(out.refused, [RefusedMessage { peer: addr(faulty), shard: S1, from, why }]);
+    assert_eq!(out.refused, [RejectedMessage { peer: addr(faulty), shard: S1, from, why }]);
     assert_eq!(cluster.nodes[victim].multi.stats().messages_refused, 1);
     assert_eq!(
         cluster.nodes[victim].multi.status(S1).unwrap(),

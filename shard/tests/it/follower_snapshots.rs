@@ -8,7 +8,7 @@ use bytes::Bytes;
 use floe_raft::{Body, FollowerStamp, Mark, Message, ReplicaId};
 use floe_shard::testing::{Request, Turns};
 use floe_shard::*;
-use floe_shard::{DumpRemove, DumpSave, Event, Record};
+use floe_shard::{Event, Record, SnapshotRemove, SnapshotSave};
 use std::assert_matches;
 use std::collections::BTreeMap;
 
@@ -28,9 +28,9 @@ impl Leader {
     fn new(shards: usize) -> Self {
         let flush_log_bytes = 4096;
         let log_bytes_max = 4096;
-        let dumps_in_flight = 1;
+        let snapshots_in_flight = 1;
         let config =
-            ShardConfig { flush_log_bytes, log_bytes_max, dumps_in_flight, ..ShardConfig::default() };
+            ShardConfig { flush_log_bytes, log_bytes_max, snapshots_in_flight, ..ShardConfig::default() };
         let mut multi = MultiRaft::new(addr(0), config, 1, 7);
         let mut descriptors = pre_split(&[addr(0).node, addr(1).node], shards as _, 2);
         for descriptor in &mut descriptors {
@@ -62,9 +62,9 @@ impl Leader {
             self.multi.persisted(&out.persists);
             all.events.append(&mut out.events);
             all.writes.append(&mut out.writes);
-            all.dump_saves.append(&mut out.dump_saves);
-            all.dump_removes.append(&mut out.dump_removes);
-            all.dump_reads.append(&mut out.dump_reads);
+            all.snapshot_saves.append(&mut out.snapshot_saves);
+            all.snapshot_removes.append(&mut out.snapshot_removes);
+            all.snapshot_reads.append(&mut out.snapshot_reads);
             for (to, mut batch) in out.sends {
                 for message in &batch.messages {
                     if let PeerMessage::Raft { shard, message, .. } = message
@@ -97,15 +97,15 @@ impl Leader {
     /// follow.
     fn truncate_log(&mut self, shard: usize) -> Vec<Record> {
         let out = self.fill(shard, 5000);
-        let [DumpSave { is_long: false, generation, .. }] = out.dump_saves[..] else {
-            panic!("{} snapshots", out.dump_saves.len())
+        let [SnapshotSave { is_long: false, generation, .. }] = out.snapshot_saves[..] else {
+            panic!("{} snapshots", out.snapshot_saves.len())
         };
         self.complete_save(shard, generation, 100).writes
     }
 
     fn complete_save(&mut self, shard: usize, generation: u64, len: u64) -> Turns {
         let id = self.descriptors[shard].shard;
-        self.multi.dump_saved(id, self.replica(shard, 0), generation, Ok(len));
+        self.multi.snapshot_saved(id, self.replica(shard, 0), generation, Ok(len));
         self.turns()
     }
 
@@ -150,7 +150,7 @@ impl Leader {
         let shard = self.descriptors[at].shard;
         let from = self.replica(at, 1);
         let to = self.replica(at, 0);
-        self.deliver(PeerMessage::DumpPull { shard, from, to, generation, offset, len })
+        self.deliver(PeerMessage::SnapshotPull { shard, from, to, generation, offset, len })
     }
 }
 
@@ -167,22 +167,23 @@ fn follower_snapshot_gets_no_wal_record_and_is_removed_after_transfer() {
     let mut leader = Leader::new(2);
     assert!(refers_to_snapshot(&leader.truncate_log(0), 1));
     let out = leader.learner_rejects(0);
-    let [DumpSave { is_long: true, generation, .. }] = out.dump_saves[..] else {
-        panic!("{} snapshots", out.dump_saves.len())
+    let [SnapshotSave { is_long: true, generation, .. }] = out.snapshot_saves[..] else {
+        panic!("{} snapshots", out.snapshot_saves.len())
     };
     // The other shard's flush does not wait for this snapshot.
     leader.truncate_log(1);
     let out = leader.complete_save(0, generation, 9000);
     assert!(!refers_to_snapshot(&out.writes, generation), "{:?}", out.writes);
-    let offers =
-        |message: &PeerMessage| matches!(message, PeerMessage::DumpOffer { generation: 2, len: 9000, .. });
+    let offers = |message: &PeerMessage| {
+        matches!(message, PeerMessage::SnapshotOffer { generation: 2, len: 9000, .. })
+    };
     assert!(out.sends.values().any(|batch| batch.messages.iter().any(offers)));
-    assert!(out.dump_removes.is_empty());
+    assert!(out.snapshot_removes.is_empty());
     // The shard is written and flushed during the transfer, but must keep the entries that follow the snapshot.
     let out = leader.deliver_pull(0, generation, 0, 4096);
-    let read = out.dump_reads.first().expect("a chunk is read");
+    let read = out.snapshot_reads.first().expect("a chunk is read");
     assert_eq!((read.generation, read.len), (generation, 4096));
-    leader.multi.dump_read(read.token, Ok(Bytes::from(vec![0; 4096])));
+    leader.multi.snapshot_read(read.token, Ok(Bytes::from(vec![0; 4096])));
     leader.turns();
     assert!(refers_to_snapshot(&leader.truncate_log(0), 3));
     let first = leader.multi.status(leader.descriptors[0].shard).expect("the shard has a replica here").first;
@@ -191,20 +192,20 @@ fn follower_snapshot_gets_no_wal_record_and_is_removed_after_transfer() {
     let out = leader.deliver_pull(0, generation, 9000, 0);
     let shard = leader.descriptors[0].shard;
     let replica = leader.replica(0, 0);
-    assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
+    assert_eq!(out.snapshot_removes, [SnapshotRemove { shard, replica, generation }]);
 }
 
 #[test]
 fn snapshot_for_disconnected_follower_is_removed_immediately() {
     let mut leader = Leader::new(2);
     leader.truncate_log(0);
-    let generation = leader.learner_rejects(0).dump_saves[0].generation;
+    let generation = leader.learner_rejects(0).snapshot_saves[0].generation;
     leader.multi.peer_down(leader.now, addr(1));
     leader.turns();
     let out = leader.complete_save(0, generation, 9000);
     let shard = leader.descriptors[0].shard;
     let replica = leader.replica(0, 0);
-    assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
+    assert_eq!(out.snapshot_removes, [SnapshotRemove { shard, replica, generation }]);
 }
 
 #[test]
@@ -213,11 +214,14 @@ fn follower_snapshots_are_saved_one_at_a_time_and_sent_four_at_a_time() {
     for shard in 0..6 {
         leader.truncate_log(shard);
     }
-    let started = [0, 1, 2, 3, 4, 5].map(|shard| leader.learner_rejects(shard).dump_saves.len());
+    let started = [0, 1, 2, 3, 4, 5].map(|shard| leader.learner_rejects(shard).snapshot_saves.len());
     assert_eq!(started, [1, 0, 0, 0, 0, 0]);
-    assert_eq!([0, 1, 2, 3].map(|shard| leader.complete_save(shard, 2, 9000).dump_saves.len()), [1, 1, 1, 0]);
     assert_eq!(
-        leader.deliver_pull(0, 2, 9000, 0).dump_saves.len(),
+        [0, 1, 2, 3].map(|shard| leader.complete_save(shard, 2, 9000).snapshot_saves.len()),
+        [1, 1, 1, 0]
+    );
+    assert_eq!(
+        leader.deliver_pull(0, 2, 9000, 0).snapshot_saves.len(),
         1,
         "a finished transfer should start the next snapshot"
     );
@@ -230,7 +234,7 @@ fn follower_snapshot_is_not_started_without_disk_space() {
         leader.truncate_log(0);
         leader.multi.set_disk_room(room);
         let out = leader.learner_rejects(0);
-        assert_eq!(out.dump_saves.len(), usize::from(fits));
+        assert_eq!(out.snapshot_saves.len(), usize::from(fits));
         let is_reported =
             out.events.iter().any(|event| matches!(event, Event::OutOfRoom(ShardId(1), SHARD_BYTES)));
         assert_eq!(is_reported, !fits);
@@ -246,7 +250,7 @@ fn busy_shard_keeps_only_log_needed_by_follower_or_reset() {
     assert_eq!(leader.learner_acknowledges_all(), 0);
     leader.multi.free_bases(&[leader.descriptors[0].shard]);
     assert_eq!(
-        leader.turns().dump_saves.len(),
+        leader.turns().snapshot_saves.len(),
         1,
         "a dropped log cannot be copied forward, so a snapshot is needed"
     );

@@ -27,8 +27,8 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
     for reason in [None, Some(DiskFull), Some(WriteBuffer), Some(LogSpace)] {
         let mut cluster = start(3, 12);
         let before = elections(&cluster);
-        cluster.nodes[0].multi.refuse_growth(reason.is_none());
-        cluster.nodes[0].multi.refuse_proposals(reason);
+        cluster.nodes[0].multi.reject_growth(reason.is_none());
+        cluster.nodes[0].multi.reject_proposals(reason);
         cluster.run(3_000);
         assert_eq!(led(&cluster), [0, 6, 6], "{reason:?}");
         let leader = cluster.await_leader(S1);
@@ -39,8 +39,8 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
             4,
             "{reason:?}: no leadership should return to the full core"
         );
-        cluster.nodes[0].multi.refuse_growth(false);
-        cluster.nodes[0].multi.refuse_proposals(None);
+        cluster.nodes[0].multi.reject_growth(false);
+        cluster.nodes[0].multi.reject_proposals(None);
         cluster.run(3_000);
         let leader = cluster.await_leader(S1);
         cluster.nodes[leader].multi.prefer_leaders([(S1, NodeId(1))].into_iter());
@@ -54,13 +54,13 @@ fn leaderships_move_only_to_strictly_healthier_cores() {
     let mut cluster = start(3, 12);
     let before = elections(&cluster);
     for node in 0..3 {
-        cluster.nodes[node].multi.refuse_growth(true);
+        cluster.nodes[node].multi.reject_growth(true);
         cluster.run(300);
     }
     cluster.run(20_000);
     assert_eq!(elections(&cluster), before);
     // The other nodes still accept deletes, so they are better leaders than one that rejects all writes.
-    cluster.nodes[1].multi.refuse_proposals(Some(BusyReason::DiskFull));
+    cluster.nodes[1].multi.reject_proposals(Some(BusyReason::DiskFull));
     cluster.run(20_000);
     assert_eq!((led(&cluster), elections(&cluster) - before), (vec![6, 0, 6], 4));
 }
@@ -70,9 +70,9 @@ fn leaderships_move_only_if_core_is_full_most_of_the_time() {
     for (full_ms, leads) in [(500, 4), (900, 0)] {
         let mut cluster = start(3, 12);
         for _ in 0..15 {
-            cluster.nodes[0].multi.refuse_proposals(Some(BusyReason::WriteBuffer));
+            cluster.nodes[0].multi.reject_proposals(Some(BusyReason::WriteBuffer));
             cluster.run(full_ms);
-            cluster.nodes[0].multi.refuse_proposals(None);
+            cluster.nodes[0].multi.reject_proposals(None);
             cluster.run(1_000 - full_ms);
         }
         assert_eq!(led(&cluster)[0], leads, "full for {full_ms} ms of each second");
@@ -82,7 +82,7 @@ fn leaderships_move_only_if_core_is_full_most_of_the_time() {
 #[test]
 fn stopping_node_transfers_to_full_node_only_as_last_resort() {
     let mut cluster = start(3, 12);
-    cluster.nodes[0].multi.refuse_growth(true);
+    cluster.nodes[0].multi.reject_growth(true);
     cluster.run(3_000);
     for (node, expected) in [(1, [0, 0, 12]), (2, [12, 0, 0])] {
         cluster.nodes[node].multi.retire(cluster.now);
@@ -95,7 +95,7 @@ fn stopping_node_transfers_to_full_node_only_as_last_resort() {
 fn leader_being_moved_transfers_to_healthy_node_instead_of_full_one() {
     for full in [1, 2] {
         let mut cluster = start(3, 1);
-        cluster.nodes[full].multi.refuse_growth(true);
+        cluster.nodes[full].multi.reject_growth(true);
         cluster.run(3_000);
         cluster.put(0, S1, b"k", b"");
         cluster.run(10);
@@ -110,7 +110,7 @@ fn leader_being_moved_transfers_to_healthy_node_instead_of_full_one() {
 #[test]
 fn full_core_that_becomes_leader_transfers_leadership_promptly() {
     let mut cluster = start(3, 1);
-    cluster.nodes[2].multi.refuse_growth(true);
+    cluster.nodes[2].multi.reject_growth(true);
     cluster.run(3_000);
     for _ in 0..3 {
         let leader = cluster.await_leader(S1);
@@ -129,8 +129,8 @@ fn full_follower_serves_reads_until_it_lags_and_then_redirects_them() {
     let leader = cluster.await_leader(S1);
     let full = (leader + 1) % 3;
     let read = || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal);
-    cluster.nodes[full].multi.refuse_proposals(Some(BusyReason::DiskFull));
+    cluster.nodes[full].multi.reject_proposals(Some(BusyReason::DiskFull));
     assert_eq!(cluster.request(full, read()), Answer::Value(None));
     assert_matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. });
-    assert_eq!(cluster.request(full, read()), Answer::Refused(Refusal::AskAnother { shard: S1 }));
+    assert_eq!(cluster.request(full, read()), Answer::Rejected(Rejection::AskAnother { shard: S1 }));
 }

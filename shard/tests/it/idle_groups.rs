@@ -386,5 +386,5 @@ fn deposed_idle_leader_serves_no_read() {
     let id = cluster.submit(old, crate::cluster::get(S1, b"a", Consistency::Linearizable));
     cluster.run(2 * ELECTION_TIMEOUT_MS);
     let answer = cluster.nodes[old].answers.remove(&id);
-    assert_eq!(answer, Some(Answer::Refused(Refusal::NotLeader { leader: None })));
+    assert_eq!(answer, Some(Answer::Rejected(Rejection::NotLeader { leader: None })));
 }

@@ -124,7 +124,8 @@ impl Node {
             self.multi.persisted(&out.persists);
             self.jobs.append(&mut out.jobs);
             self.answers.append(&mut out.answers);
-            self.saves.extend(out.dump_saves.iter().map(|save| (save.shard, save.replica, save.generation)));
+            self.saves
+                .extend(out.snapshot_saves.iter().map(|save| (save.shard, save.replica, save.generation)));
             self.flushed.extend(out.writes.iter().filter_map(|write| match write {
                 Record::TruncatePrefix { shard, .. } => Some(*shard),
                 _ => None,
@@ -219,7 +220,7 @@ fn hanging_fetch_is_reported_as_fault_and_new_writes_are_rejected() {
     let command = encode_put(1, b"a", b"y").unwrap();
     let refused =
         Request::Write { shard: node.shards[0], command }.submit(&mut node.multi, node.now, RequestId(2));
-    assert_eq!(refused, Err(Answer::Refused(Refusal::Unavailable { reason })));
+    assert_eq!(refused, Err(Answer::Rejected(Rejection::Unavailable { reason })));
     node.run_job(0);
     assert_eq!((node.answered(), fault(&node), node.multi.standing_still()), (vec![1], None, 0));
     node.put(3, 0, "z");
@@ -238,7 +239,7 @@ fn flush_largest_flushes_largest_machine_and_releases_its_memory() {
     node.turns();
     let [(shard, replica, generation)] = node.saves[..] else { panic!("{:?}", node.saves) };
     assert_eq!((shard, node.multi.pressure()), (node.shards[0], Pressure::Full));
-    node.multi.dump_saved(shard, replica, generation, Ok(24));
+    node.multi.snapshot_saved(shard, replica, generation, Ok(24));
     // The memory must be freed without another command, because none is accepted while memory is full.
     assert_eq!(node.multi.pressure(), Pressure::None);
     node.turns();
@@ -265,7 +266,7 @@ fn mostly_deleted_files_are_flushed_without_further_writes() {
         node.turns();
         for (shard, replica, generation) in std::mem::take(&mut node.saves) {
             flushed_shards.push(shard);
-            node.multi.dump_saved(shard, replica, generation, Ok(24));
+            node.multi.snapshot_saved(shard, replica, generation, Ok(24));
         }
     }
     assert!(flushed_shards.iter().all(|shard| *shard == node.shards[1]), "{flushed_shards:?}");

@@ -16,7 +16,7 @@ fn cluster(shards: u32) -> Cluster {
         flush_log_bytes: 16 << 10,
         log_bytes_max: 4 << 20,
         core_log_bytes_max: BUDGET,
-        dump_chunk_bytes: 16 << 10,
+        snapshot_chunk_bytes: 16 << 10,
         ..ShardConfig::default()
     };
     let mut cluster = Cluster::new(config, shards);
@@ -42,7 +42,7 @@ fn put(cluster: &mut Cluster, shard: ShardId, put: usize) -> Answer {
     loop {
         let leader = cluster.await_leader(shard);
         match cluster.put(leader, shard, &key, &[put as u8; 1024]) {
-            Answer::Refused(Refusal::Busy(BusyReason::Transfer)) => cluster.turn(),
+            Answer::Rejected(Rejection::Busy(BusyReason::Transfer)) => cluster.turn(),
             answer => return answer,
         }
     }
@@ -105,7 +105,7 @@ fn writes_get_busy_while_snapshots_hang_and_succeed_afterwards() {
         node.snapshots_stuck = true;
     }
     let mut written = 0;
-    let busy = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
+    let busy = Answer::Rejected(Rejection::Busy(BusyReason::LogMemory));
     loop {
         let answer = put(&mut cluster, shards[written % 4], written);
         if answer == busy {

@@ -48,7 +48,7 @@ fn small_logs() -> Cluster {
     let config = ShardConfig {
         flush_log_bytes: 64 << 10,
         log_bytes_max: 128 << 10,
-        dump_chunk_bytes: 16 << 10,
+        snapshot_chunk_bytes: 16 << 10,
         ..ShardConfig::default()
     };
     Cluster::new(config, 1)
@@ -95,7 +95,7 @@ fn puts_gets_and_scans_round_trip() {
         let stale = cluster.request(node, get(S1, b"b", Consistency::ANY_AGE));
         assert_eq!(value_of(&stale), Some(&b"2"[..]));
         let hint = Some(cluster.nodes[leader].addr.node);
-        assert_eq!(cluster.get(node, S1, b"b"), Answer::Refused(Refusal::NotLeader { leader: hint }));
+        assert_eq!(cluster.get(node, S1, b"b"), Answer::Rejected(Rejection::NotLeader { leader: hint }));
     }
 }
 
@@ -136,7 +136,7 @@ fn stale_epoch_is_refused_with_the_new_descriptor() {
     cluster.nodes[leader].multi.change_descriptor(now, change, descriptor.clone()).unwrap();
     // This write is proposed while its epoch is still valid, but follows the change in the log, so it fails when
     // applied.
-    let refused = Answer::Refused(Refusal::WrongEpoch { descriptor: Box::new(descriptor) });
+    let refused = Answer::Rejected(Rejection::WrongEpoch { descriptor: Box::new(descriptor) });
     assert_eq!(cluster.put(leader, S1, b"a", b"new"), refused);
     assert_eq!(cluster.nodes[leader].answers[&change], Answer::Done);
     // Later requests are rejected before they reach the log.
@@ -152,17 +152,17 @@ fn invalid_or_unadmitted_write_is_rejected_before_proposal() {
     let leader = cluster.await_leader(S1);
     let descriptor = Box::new(cluster.map.get(S1).unwrap().clone());
     let outside = cluster.put(leader, S1, b"\xff", b"");
-    assert_eq!(outside, Answer::Refused(Refusal::OutOfRange { descriptor }));
+    assert_eq!(outside, Answer::Rejected(Rejection::OutOfRange { descriptor }));
     for command in [&b""[..], &[1, 0, 0, 0, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9]] {
         let command = Bytes::copy_from_slice(command);
         let answer = cluster.request(leader, Request::Write { shard: S1, command });
-        assert_matches!(answer, Answer::Refused(Refusal::BadCommand { .. }));
+        assert_matches!(answer, Answer::Rejected(Rejection::BadCommand { .. }));
     }
     let nowhere = cluster.put(leader, ShardId(99), b"a", b"");
-    assert_eq!(nowhere, Answer::Refused(Refusal::NoSuchShard { shard: ShardId(99) }));
-    cluster.nodes[leader].multi.refuse_proposals(Some(BusyReason::DiskFull));
+    assert_eq!(nowhere, Answer::Rejected(Rejection::NoSuchShard { shard: ShardId(99) }));
+    cluster.nodes[leader].multi.reject_proposals(Some(BusyReason::DiskFull));
     let busy = cluster.put(leader, S1, b"a", b"");
-    assert_eq!(busy, Answer::Refused(Refusal::Busy(BusyReason::DiskFull)));
+    assert_eq!(busy, Answer::Rejected(Rejection::Busy(BusyReason::DiskFull)));
 }
 
 #[test]
@@ -171,12 +171,12 @@ fn nearly_full_disk_accepts_only_deletes() {
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     for node in cluster.nodes.iter_mut() {
-        node.multi.refuse_growth(true);
+        node.multi.reject_growth(true);
     }
     let mut write = |batch: &mut WriteBatch| {
         cluster.request(leader, Request::Write { shard: S1, command: encode(batch, 1).unwrap() })
     };
-    let refused = Answer::Refused(Refusal::Busy(BusyReason::DiskFull));
+    let refused = Answer::Rejected(Rejection::Busy(BusyReason::DiskFull));
     assert_eq!(write(WriteBatch::new().put("b", "")), refused);
     assert_eq!(write(WriteBatch::new().delete("a").put("b", "")), refused);
     let deleted = write(WriteBatch::new().if_equals("a", "1").delete("a"));
@@ -184,7 +184,7 @@ fn nearly_full_disk_accepts_only_deletes() {
     let deleted = write(WriteBatch::new().delete_range("b", "c"));
     assert_matches!(deleted, Answer::Written { .. });
     for node in cluster.nodes.iter_mut() {
-        node.multi.refuse_growth(false);
+        node.multi.reject_growth(false);
     }
     assert_matches!(cluster.put(leader, S1, b"b", b""), Answer::Written { .. });
     cluster.run(100);
@@ -214,7 +214,7 @@ fn wedged_leader_steps_down_and_later_reports_its_write_overwritten() {
     cluster.run(100);
     assert!(cluster.nodes[leader].heartbeats_sent > heartbeats, "heartbeats should resume");
     cluster.assert_equal_states(S1);
-    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Refused(Refusal::Overwritten));
+    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Rejected(Rejection::Overwritten));
 }
 
 #[test]
@@ -245,14 +245,14 @@ fn follower_with_full_disk_rejects_commands_until_space_is_freed() {
     fill(&mut cluster, leader, 5);
     cluster.run(100);
     let [full, _] = others(leader);
-    cluster.nodes[full].multi.refuse_proposals(Some(BusyReason::DiskFull));
+    cluster.nodes[full].multi.reject_proposals(Some(BusyReason::DiskFull));
     let last = |cluster: &Cluster, node: usize| cluster.nodes[node].multi.status(S1).unwrap().last.index;
     let before = last(&cluster, full);
     fill(&mut cluster, leader, 20);
     cluster.run(1000);
     assert_eq!(last(&cluster, full), before, "the full follower accepted commands");
     assert_eq!(cluster.leader_of(S1), Some(leader), "a full follower must not cause an election");
-    cluster.nodes[full].multi.refuse_proposals(None);
+    cluster.nodes[full].multi.reject_proposals(None);
     cluster.run(500);
     assert_eq!(last(&cluster, full), last(&cluster, leader));
     cluster.assert_equal_states(S1);
@@ -273,7 +273,7 @@ fn overwritten_proposal_is_answered_overwritten() {
     );
     cluster.isolated.clear();
     cluster.run_until("an answer", |cluster| cluster.nodes[old].answers.contains_key(&lost));
-    assert_eq!(cluster.nodes[old].answers[&lost], Answer::Refused(Refusal::Overwritten));
+    assert_eq!(cluster.nodes[old].answers[&lost], Answer::Rejected(Rejection::Overwritten));
     let value = cluster.get(new, S1, b"a");
     assert_eq!(value_of(&value), Some(&b"2"[..]));
 }
@@ -318,7 +318,7 @@ fn isolated_leader_serves_no_stale_read() {
     let read = cluster.submit(old, get(S1, b"a", Consistency::Linearizable));
     cluster.run(1000);
     let answer = cluster.nodes[old].answers.get(&read);
-    assert_matches!(answer, Some(Answer::Refused(Refusal::NotLeader { .. })));
+    assert_matches!(answer, Some(Answer::Rejected(Rejection::NotLeader { .. })));
 }
 
 #[test]
@@ -452,7 +452,7 @@ fn proposal_beyond_installed_snapshot_of_later_term_is_answered_overwritten() {
     cluster.isolated.clear();
     cluster.run_until("the snapshot", |cluster| cluster.nodes[old].multi.stats().installs == 1);
     cluster.run(200);
-    assert_eq!(cluster.nodes[old].answers.get(&lost[9]), Some(&Answer::Refused(Refusal::Overwritten)));
+    assert_eq!(cluster.nodes[old].answers.get(&lost[9]), Some(&Answer::Rejected(Rejection::Overwritten)));
 }
 
 #[test]
@@ -473,7 +473,7 @@ fn follower_rejects_corrupt_snapshot_and_installs_the_next() {
     }
     cluster.isolated.clear();
     let stats = |cluster: &Cluster| cluster.nodes[behind].multi.stats();
-    cluster.run_until("a refusal", |cluster| stats(cluster).bad_dumps > 0);
+    cluster.run_until("a refusal", |cluster| stats(cluster).bad_snapshots > 0);
     assert_eq!(stats(&cluster).installs, 0);
     fill(&mut cluster, leader, 200);
     cluster.run_until("a snapshot", |cluster| stats(cluster).installs == 1);
@@ -511,7 +511,7 @@ fn leadership_transfer_reaches_member_and_rejects_non_member() {
     assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
     assert_eq!(cluster.await_leader(S1), target);
     let nobody = Request::TransferLeadership { shard: S1, to: NodeId(77) };
-    assert_eq!(cluster.request(target, nobody), Answer::Refused(Refusal::NotAMember { node: NodeId(77) }));
+    assert_eq!(cluster.request(target, nobody), Answer::Rejected(Rejection::NotAMember { node: NodeId(77) }));
 }
 
 #[test]

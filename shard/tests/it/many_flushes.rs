@@ -104,9 +104,9 @@ impl Core {
             let mut out = Turns::default();
             out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
-            for save in out.dump_saves {
+            for save in out.snapshot_saves {
                 self.flushed.extend(self.shards.iter().position(|&shard| shard == save.shard));
-                self.multi.dump_saved(save.shard, save.replica, save.generation, Ok(100));
+                self.multi.snapshot_saved(save.shard, save.replica, save.generation, Ok(100));
             }
         }
     }

@@ -28,7 +28,7 @@ pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
         let leader = cluster.await_leader(S1);
         let request = Request::ChangeMembers { shard: S1, changes: changes.to_vec(), force: false };
         match cluster.request(leader, request) {
-            Answer::Refused(Refusal::Busy(BusyReason::MemberChange) | Refusal::NotLeader { .. }) => {
+            Answer::Rejected(Rejection::Busy(BusyReason::MemberChange) | Rejection::NotLeader { .. }) => {
                 cluster.run(20);
             }
             answer => return answer,
@@ -279,7 +279,7 @@ fn learner_that_missed_its_removal_learns_of_it_on_restart_or_request() {
             cluster.run(1000);
             assert!(has_replica(&cluster, SPARE), "the learner should have stopped querying its membership");
             let refused = cluster.request(SPARE, crate::write(S1, b"x", b"1"));
-            assert_eq!(refused, Answer::Refused(Refusal::NotLeader { leader: None }));
+            assert_eq!(refused, Answer::Rejected(Rejection::NotLeader { leader: None }));
         }
         cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, SPARE));
         assert!(cluster.leads(leader, S1), "restarts: {restarts}");
@@ -325,21 +325,23 @@ fn invalid_membership_changes_are_rejected_with_reason() {
         (&[seat(0, Seat::Vacant), seat(1, Seat::Vacant), seat(2, Seat::Vacant)][..], "nobody would be left"),
     ] {
         match change(&mut cluster, changes) {
-            Answer::Refused(Refusal::BadCommand { reason }) => assert!(reason.contains(part), "{reason}"),
+            Answer::Rejected(Rejection::BadCommand { reason }) => assert!(reason.contains(part), "{reason}"),
             answer => panic!("{changes:?}: {answer:?}"),
         }
     }
     match change(&mut cluster, &[voter(SPARE)]) {
-        Answer::Refused(Refusal::BadChange { reason }) => assert!(reason.contains("join as a learner first")),
+        Answer::Rejected(Rejection::BadChange { reason }) => {
+            assert!(reason.contains("join as a learner first"))
+        }
         answer => panic!("expected `BadChange`, because a retry may succeed: {answer:?}"),
     }
     let refused = change(&mut cluster, &[seat(SPARE, Seat::Vacant)]);
-    assert_eq!(refused, Answer::Refused(Refusal::NotAMember { node: addr(SPARE).node }));
+    assert_eq!(refused, Answer::Rejected(Rejection::NotAMember { node: addr(SPARE).node }));
     let leader = cluster.await_leader(S1);
     cluster.isolated.insert(crate::others(leader)[0]);
     cluster.run(400);
     match change(&mut cluster, &[seat(crate::others(leader)[1], Seat::Vacant)]) {
-        Answer::Refused(Refusal::BadChange { reason }) => assert!(reason.contains("too few"), "{reason}"),
+        Answer::Rejected(Rejection::BadChange { reason }) => assert!(reason.contains("too few"), "{reason}"),
         answer => panic!("{answer:?}"),
     }
 }
@@ -356,7 +358,7 @@ fn idle_leader_checks_voter_liveness_before_membership_change() {
     cluster.run(3000);
     assert_eq!(cluster.nodes[leader].multi.idle_replicas(), 1, "a dead node does not keep the leader busy");
     let refused = change(&mut cluster, &[seat(alive, Seat::Vacant)]);
-    let Answer::Refused(Refusal::BadChange { reason }) = refused else { panic!("{refused:?}") };
+    let Answer::Rejected(Rejection::BadChange { reason }) = refused else { panic!("{refused:?}") };
     assert!(reason.contains("too few of the voters"), "{reason}");
     // A change that leaves a live quorum is accepted on the first attempt.
     cluster.run(3000);

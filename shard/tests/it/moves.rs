@@ -53,7 +53,7 @@ fn new_replica_without_state_is_not_promoted_and_serves_no_reads() {
     carry_out(&mut cluster, stuck);
     assert!(has_replica(&cluster, SPARE) && has_replica(&cluster, from));
     let read = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
-    assert_eq!(read, Answer::Refused(Refusal::AskAnother { shard: S1 }));
+    assert_eq!(read, Answer::Rejected(Rejection::AskAnother { shard: S1 }));
     let manual_change = change(&mut cluster, &[seat(SPARE, Seat::Voter), seat(from, Seat::Vacant)]);
     assert!(format!("{manual_change:?}").contains("has not caught up"), "{manual_change:?}");
     carry_out(&mut cluster, Move { is_given_up: true, ..stuck });

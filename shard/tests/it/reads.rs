@@ -78,7 +78,7 @@ fn partitioned_follower_rejects_read_within_election_timeout() {
     cluster.isolated.insert(alone);
     let began = cluster.now;
     let answer = cluster.request(alone, get(S1, b"a", LOCAL));
-    assert_matches!(answer, Answer::Refused(Refusal::NotLeader { .. }));
+    assert_matches!(answer, Answer::Rejected(Rejection::NotLeader { .. }));
     let waited = (cluster.now - began) / MS;
     assert!(waited <= 301, "{waited} ms, an election timeout has 300");
 }
@@ -111,7 +111,7 @@ fn deposed_idle_leader_rejects_stale_read_beyond_its_bound() {
     cluster.run(400);
     let max = Duration::from_millis(300);
     let answer = cluster.request(old, get(S1, b"a", Consistency::Stale { max }));
-    assert_matches!(answer, Answer::Refused(Refusal::TooStale { .. }));
+    assert_matches!(answer, Answer::Rejected(Rejection::TooStale { .. }));
 }
 
 /// The follower sends its ReadIndex request to a deposed leader, which it still believes to be the leader.
@@ -133,7 +133,7 @@ fn deposed_leader_gives_no_read_index_to_remaining_follower() {
     cluster.put(new, S1, b"a", b"new");
     assert!(cluster.leads(old, S1), "the old leader should not know yet that it was deposed");
     let answer = cluster.request(follower, get(S1, b"a", LOCAL));
-    assert_matches!(answer, Answer::Refused(Refusal::NotLeader { .. }));
+    assert_matches!(answer, Answer::Rejected(Rejection::NotLeader { .. }));
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     assert_eq!(cluster.now, began, "a fresh follower should respond immediately");
     cluster.run(150);
     let answer = cluster.request(alone, get(S1, b"a", stale(200)));
-    let Answer::Refused(Refusal::TooStale { age: Some(age) }) = answer else { panic!("{answer:?}") };
+    let Answer::Rejected(Rejection::TooStale { age: Some(age) }) = answer else { panic!("{answer:?}") };
     let since_cut = Duration::from_nanos(cluster.now - began);
     let most = since_cut + Duration::from_millis(100);
     assert!(since_cut <= age && age <= most, "{age:?} old, cut off for {since_cut:?}");
@@ -285,5 +285,5 @@ fn core_heartbeats_of_idle_leader_do_not_prove_freshness() {
         "core heartbeats should keep the follower idle"
     );
     let answer = cluster.request(follower, get(S1, b"a", stale(100)));
-    assert_matches!(answer, Answer::Refused(Refusal::TooStale { .. }));
+    assert_matches!(answer, Answer::Rejected(Rejection::TooStale { .. }));
 }

@@ -41,7 +41,7 @@ fn corrupt_leader_serves_no_reads_and_is_repaired() {
     cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
     assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
     let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
-    assert_eq!(answer, Answer::Refused(Refusal::AskAnother { shard: S1 }));
+    assert_eq!(answer, Answer::Rejected(Rejection::AskAnother { shard: S1 }));
     assert_repaired(&mut cluster, leader);
 }
 
@@ -93,7 +93,7 @@ fn leader_with_corrupt_snapshot_saves_a_new_one() {
     }
     cluster.isolated.clear();
     cluster.run_until("it has caught up", |cluster| cluster.nodes[laggard].multi.stats().installs > 0);
-    assert!(cluster.nodes[laggard].multi.stats().bad_dumps > 0);
+    assert!(cluster.nodes[laggard].multi.stats().bad_snapshots > 0);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
     let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
     let change = Request::ChangeMembers { shard: S1, changes, force: true };
     let answer = cluster.request(leader, change.clone());
-    let Answer::Refused(Refusal::BadChange { reason }) = &answer else { panic!("{answer:?}") };
+    let Answer::Rejected(Rejection::BadChange { reason }) = &answer else { panic!("{answer:?}") };
     assert!(reason.contains("only damaged voters would remain"), "{reason}");
     cluster.put(leader, S1, b"key", b"later");
 

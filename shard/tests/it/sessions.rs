@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, MS, value_of};
 use bytes::Bytes;
 use floe_shard::*;
 
-const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
+const BUSY: Answer = Answer::Rejected(Rejection::Busy(BusyReason::LogMemory));
 const EXPIRE_AFTER_MS: u64 = 3_000;
 
 pub fn addition(shard: ShardId, handle: u128, number: u64, lowest_open: u64) -> Request {
@@ -46,7 +46,7 @@ fn is_done(answer: &Answer) -> bool {
 }
 
 fn is_forgotten(answer: &Answer) -> bool {
-    matches!(answer, Answer::Refused(Refusal::Forgotten { .. }))
+    matches!(answer, Answer::Rejected(Rejection::Forgotten { .. }))
 }
 
 fn count(cluster: &mut Cluster) -> usize {

@@ -107,7 +107,7 @@ struct Follower {
 
 impl Follower {
     fn new() -> Self {
-        let config = ShardConfig { dump_chunk_bytes: CHUNK as u32, ..ShardConfig::default() };
+        let config = ShardConfig { snapshot_chunk_bytes: CHUNK as u32, ..ShardConfig::default() };
         let mut multi = MultiRaft::new(addr(1), config, 1, 7);
         let descriptor = pre_split(&[0, 1, 2].map(|node| addr(node).node), 1, 3).remove(0);
         let machine = StagingStore::default();
@@ -133,12 +133,12 @@ impl Follower {
             out.run(&mut self.multi, 0);
             self.multi.persisted(&out.persists);
             all.writes.append(&mut out.writes);
-            all.dump_saves.append(&mut out.dump_saves);
-            all.dump_removes.append(&mut out.dump_removes);
+            all.snapshot_saves.append(&mut out.snapshot_saves);
+            all.snapshot_removes.append(&mut out.snapshot_removes);
             self.stagings.append(&mut out.stagings);
             let messages = out.sends.values().flat_map(|batch| &batch.messages);
             self.pulled.extend(messages.filter_map(|message| match message {
-                PeerMessage::DumpPull { offset, len, .. } => Some((*offset, *len)),
+                PeerMessage::SnapshotPull { offset, len, .. } => Some((*offset, *len)),
                 _ => None,
             }));
         }
@@ -161,7 +161,10 @@ impl Follower {
         let to = self.replica(1);
         let len = self.file.len() as u64;
         let generation = 9;
-        self.deliver(0, PeerMessage::DumpOffer { shard, from, to, term: 1, generation, mark: OFFERED, len });
+        self.deliver(
+            0,
+            PeerMessage::SnapshotOffer { shard, from, to, term: 1, generation, mark: OFFERED, len },
+        );
     }
 
     /// Delivers all chunks that the follower has requested.
@@ -171,7 +174,7 @@ impl Follower {
         let to = self.replica(1);
         for (offset, len) in std::mem::take(&mut self.pulled) {
             let data = self.file.slice(offset as usize..offset as usize + len as usize);
-            self.deliver(0, PeerMessage::DumpChunk { shard, from, to, generation: 9, offset, data });
+            self.deliver(0, PeerMessage::SnapshotChunk { shard, from, to, generation: 9, offset, data });
         }
     }
 
@@ -190,14 +193,14 @@ impl Follower {
         loop {
             self.send_pulled();
             let out = self.run_staging();
-            if let [save] = &out.dump_saves[..] {
+            if let [save] = &out.snapshot_saves[..] {
                 return save.generation;
             }
         }
     }
 
     fn complete_save(&mut self, generation: u64, ok: Result<u64, String>) -> Turns {
-        self.multi.dump_saved(self.descriptor.shard, self.replica(1), generation, ok);
+        self.multi.snapshot_saved(self.descriptor.shard, self.replica(1), generation, ok);
         self.turns()
     }
 
@@ -219,7 +222,7 @@ fn snapshot_at(mark: Mark, descriptor: &Descriptor) -> Bytes {
     let membership = descriptor.membership();
     let descriptor = descriptor.clone();
     let head = DumpHead { shard: descriptor.shard, mark, descriptor, membership };
-    encode_dump(&head, &body()).into()
+    encode_snapshot(&head, &body()).into()
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn staged_snapshot_is_installed_by_reference_to_its_files() {
     let out = follower.complete_save(generation, Ok(100));
     let installs = |write: &Record| matches!(write, Record::SnapshotInstall { mark, .. } if *mark == OFFERED);
     assert!(out.writes.iter().any(installs), "{:?}", out.writes);
-    assert_eq!((follower.calls(), out.dump_removes), (vec!["restore", "installed"], vec![]));
+    assert_eq!((follower.calls(), out.snapshot_removes), (vec!["restore", "installed"], vec![]));
     assert_eq!(follower.multi.stats().installs, 1);
 }
 
@@ -307,10 +310,10 @@ fn staged_snapshot_with_bad_checksum_is_discarded() {
     bytes[at] ^= 1;
     follower.file = bytes.into();
     follower.offer();
-    while follower.multi.stats().bad_dumps == 0 {
+    while follower.multi.stats().bad_snapshots == 0 {
         follower.send_pulled();
         let out = follower.run_staging();
-        assert_eq!(out.dump_saves.len(), 0);
+        assert_eq!(out.snapshot_saves.len(), 0);
     }
     assert_eq!(follower.calls(), ["stage", "unstage"]);
 }
@@ -321,7 +324,7 @@ fn snapshot_that_differs_from_offer_is_rejected_at_its_header() {
     follower.file = snapshot_at(Mark::new(1, OFFERED.index + 1), &follower.descriptor);
     follower.offer();
     follower.send_pulled();
-    assert_eq!((follower.multi.stats().bad_dumps, follower.calls()), (1, vec!["stage", "unstage"]));
+    assert_eq!((follower.multi.stats().bad_snapshots, follower.calls()), (1, vec!["stage", "unstage"]));
 }
 
 #[test]
@@ -329,7 +332,7 @@ fn failed_save_discards_staged_snapshot_and_next_offer_is_accepted() {
     let mut follower = Follower::new();
     let generation = follower.receive_snapshot();
     let out = follower.complete_save(generation, Err("the disk is full".into()));
-    assert_eq!((follower.calls(), out.dump_removes.len()), (vec!["unstage"], 1));
+    assert_eq!((follower.calls(), out.snapshot_removes.len()), (vec!["unstage"], 1));
     // The next offer is still accepted.
     follower.receive_snapshot();
 }
@@ -344,6 +347,6 @@ fn snapshot_staged_from_deposed_leader_is_discarded() {
     let message = Message { from: follower.replica(2), to: follower.replica(1), term: 2, body };
     follower.deliver(2, PeerMessage::Raft { shard, epoch, message });
     let out = follower.complete_save(generation, Ok(100));
-    assert_eq!((follower.calls(), out.dump_removes.len()), (vec!["unstage"], 1));
+    assert_eq!((follower.calls(), out.snapshot_removes.len()), (vec!["unstage"], 1));
     assert_eq!(follower.multi.stats().installs, 0);
 }

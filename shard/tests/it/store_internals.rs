@@ -164,7 +164,7 @@ fn small_flushes_have_their_own_limit_and_overtake_large_ones() {
     let mut saves = Vec::new();
     for position in 0..24 {
         core.put(position, b"k", if position < 4 { 8000 } else { 2000 });
-        saves.extend(core.turns().into_iter().flat_map(|out| out.dump_saves));
+        saves.extend(core.turns().into_iter().flat_map(|out| out.snapshot_saves));
     }
     let started = Vec::from_iter(saves.iter().map(|save| save.shard));
     assert_eq!(started, [&core.shards[..2], &core.shards[4..20]].concat());
@@ -172,8 +172,8 @@ fn small_flushes_have_their_own_limit_and_overtake_large_ones() {
 
     for (ended, next) in [(0, 2), (2, 20)] {
         let save = &saves[ended];
-        core.multi.dump_saved(save.shard, save.replica, save.generation, Ok(100));
-        let started = core.turns().into_iter().flat_map(|out| out.dump_saves).map(|save| save.shard);
+        core.multi.snapshot_saved(save.shard, save.replica, save.generation, Ok(100));
+        let started = core.turns().into_iter().flat_map(|out| out.snapshot_saves).map(|save| save.shard);
         assert_eq!(Vec::from_iter(started), [core.shards[next]]);
     }
 }

@@ -185,7 +185,7 @@ fn leader_regains_lease_after_failed_transfer() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     cluster.held.insert((leader, follower));
     let answer = cluster.request(leader, Request::TransferLeadership { shard: S1, to: addr(follower).node });
-    assert_eq!(answer, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+    assert_eq!(answer, Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
     cluster.run_until("a lease", |cluster| has_lease(cluster, leader, S1));
 }
 
@@ -388,8 +388,8 @@ fn release_is_not_sent_before_leaders_turn() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
-    let reply = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
-    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![reply] });
+    let response = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
+    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![response] });
     let now = cluster.now + 30 * MS;
     let multi = &mut cluster.nodes[leader].multi;
     multi.receive(now, addr(follower), &mut PeerBatch { beat_reply, ..PeerBatch::default() });
@@ -427,7 +427,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
         pause_ns: 0,
         releases: Vec::new(),
     });
-    let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
+    let answer = Some(support::HeartbeatResponse { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
     let groups = vec![GroupBeatReply { shard: S1, from, to, term, read_round: 0, stamp }];
@@ -439,7 +439,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
 
 fn leader_without_lease_validates_no_lock_and_resumes_no_pause() {
     use floe_shard::transaction::Span;
-    use floe_shard::{LeaderReply, LeaderRequest};
+    use floe_shard::{LeaderRequest, LeaderResponse};
     let (mut cluster, [leader, ..]) = one_shard(3);
     let mut ids = (1 << 40..).map(RequestId);
     let mut submit = |cluster: &mut Cluster, request| {
@@ -460,16 +460,16 @@ fn leader_without_lease_validates_no_lock_and_resumes_no_pause() {
     let reader = 1;
     let span = Span::Key("a".into());
     let read = LeaderRequest::Read { reader, lock: None, span: span.clone(), limit: 1, reverse: false };
-    let Some(Event::Reply(_, LeaderReply::Page(page))) = submit(&mut cluster, read) else {
+    let Some(Event::Response(_, LeaderResponse::Page(page))) = submit(&mut cluster, read) else {
         panic!("no page")
     };
     let pause =
         LeaderRequest::Pause { spans: vec![span], limit_ns: 9_000 * MS, snapshot: 1, is_for_backup: false };
-    let Some(Event::Reply(_, LeaderReply::Paused(pause))) = submit(&mut cluster, pause) else {
+    let Some(Event::Response(_, LeaderResponse::Paused(pause))) = submit(&mut cluster, pause) else {
         panic!("no view")
     };
     let validate = LeaderRequest::Validate { reader, lock: page.lock };
-    assert!(matches!(submit(&mut cluster, validate.clone()), Some(Event::Reply(_, LeaderReply::Done))));
+    assert!(matches!(submit(&mut cluster, validate.clone()), Some(Event::Response(_, LeaderResponse::Done))));
     cluster.isolated.insert(leader);
     cluster.run_until("the lease's end", |cluster| !has_lease(cluster, leader, S1));
     assert!(submit(&mut cluster, validate).is_none());

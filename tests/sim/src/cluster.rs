@@ -36,7 +36,7 @@ use crate::world::disk::Crash;
 use crate::world::event::Event;
 use crate::world::network::NetEvent;
 use crate::world::node::{Core, Node};
-use floe_core::op::{OpClass, Reply};
+use floe_core::op::{OpClass, Response};
 use floe_core::seam::{DisconnectReason, Input};
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, RequestId};
@@ -169,11 +169,11 @@ impl Cluster {
             Event::RequestJoin => request_join(world),
             Event::RemoveGuests => remove_guests(world, checkers, workload),
             Event::DiscoverPeers(node, incarnation, round) => world.discover_peers(node, incarnation, round),
-            Event::MetaReply(client, reply) => self.on_reply(client, Some(*reply)),
-            Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
+            Event::MetaResponse(client, response) => self.on_response(client, Some(*response)),
+            Event::Answer(client @ JOINER.., _) => self.on_response(client, None),
             Event::Answer(client, answer) => self.on_copy_response(client, answer),
             Event::RoutedRequest(client) => workload.route(world, checkers, client),
-            Event::TransactionReply(number, result) => self.on_transaction_response(number, Some(result)),
+            Event::TransactionResponse(number, result) => self.on_transaction_response(number, Some(result)),
             Event::Job(number) => self.run_job(number),
             Event::RequestSplits => request_splits(world, workload),
             Event::BurstCall(node, key) => splits.send_burst_call(world, checkers, workload, node, key),
@@ -319,7 +319,7 @@ impl Cluster {
         }
 
         let misrouted =
-            effects.misrouted.drain(..).map(|(id, misrouted)| (id, Reply::Refused(misrouted.refusal)));
+            effects.misrouted.drain(..).map(|(id, misrouted)| (id, Response::Rejected(misrouted.rejection)));
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, class)| *class));
         let events = std::mem::take(&mut effects.events);
@@ -336,7 +336,7 @@ impl Cluster {
         }
     }
 
-    fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Reply) {
+    fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Response) {
         let now = self.world.queue.now();
         let me = CoreAddr { node: self.world.nodes[node].id, core };
         self.world.trace.record_on_core(now, me, &[6, id.0], || format!("-> response {} {answer:?}", id.0));
@@ -345,11 +345,11 @@ impl Cluster {
             Some((client, class)) => {
                 let event = match class {
                     OpClass::Shard => Event::Answer(client, Some(answer)),
-                    OpClass::Coordination => Event::TransactionReply(client, answer),
+                    OpClass::Coordination => Event::TransactionResponse(client, answer),
                     OpClass::Meta if TRANSACTION_CLIENTS.contains(&client) => {
-                        Event::TransactionReply(client, answer)
+                        Event::TransactionResponse(client, answer)
                     }
-                    OpClass::Meta => Event::MetaReply(client, answer.into_meta().into()),
+                    OpClass::Meta => Event::MetaResponse(client, answer.into_meta().into()),
                 };
                 let after = self.world.random.skewed(10 * US);
                 self.world.queue.after(after, event);

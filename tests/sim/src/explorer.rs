@@ -50,7 +50,7 @@ use crate::checker::protocol::ProtocolChecker;
 use crate::world::clock::SEC;
 use crate::world::environment::Environment;
 use crate::world::machine::{MachineFiles, ModelStore};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::slot::Slot;
 use floe_core::worker::MachineFactory;
 use floe_raft::Nanos;
@@ -80,7 +80,7 @@ enum Event {
     /// The client with this number starts.
     StartClient(u64),
     /// A future's timer fires.
-    Wake(Arc<Slot>, Reply),
+    Wake(Arc<Slot>, Response),
     Message(Message),
     /// A leader's write or job has completed, or the operator has an order for it. The number is the leader's
     /// incarnation.
@@ -209,7 +209,7 @@ impl Explorer {
     fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::StartClient(number) => self.start_client(number),
-            Event::Wake(slot, reply) => slot.answer(reply),
+            Event::Wake(slot, response) => slot.answer(response),
             Event::Message(message) => self.on_message(message),
             Event::Input(shard, incarnation, input) if self.leaders[&shard].incarnation == incarnation => {
                 self.deliver(shard, input)
@@ -237,11 +237,11 @@ impl Explorer {
         while let Some(event) = self.shared.pop() {
             match event {
                 PortEvent::Request(request) => self.send(request),
-                PortEvent::Served(id, node, reply) => self.respond(id, Target::Node(node), reply),
-                PortEvent::Sleep { node, until, slot, reply } => self.scheduler.schedule_timer(
+                PortEvent::Served(id, node, response) => self.respond(id, Target::Node(node), response),
+                PortEvent::Sleep { node, until, slot, response } => self.scheduler.schedule_timer(
                     Lane::of_node(node, "sleep"),
                     until,
-                    Event::Wake(slot, reply),
+                    Event::Wake(slot, response),
                 ),
                 // The placement driver rejects such a boundary.
                 PortEvent::SplitAt(key) if key.len() > floe_shard::KEY_BYTES_MAX => {}
@@ -279,10 +279,10 @@ impl Explorer {
         let leader = self.leader(shard);
         let node = leader.node;
         let incarnation = leader.incarnation;
-        let TurnOutput { replies, completions, tasks, split_events, has_work, timer } = leader.turn(now);
+        let TurnOutput { responses, completions, tasks, split_events, has_work, timer } = leader.turn(now);
 
-        for (id, reply) in replies {
-            self.respond(id, Target::Shard(shard), reply);
+        for (id, response) in responses {
+            self.respond(id, Target::Shard(shard), response);
         }
         for (kind, input) in completions {
             self.scheduler

@@ -356,7 +356,7 @@ impl RunPlan {
 
         plan.shard.flush_log_bytes = *random.pick(&[4 << 10, 32 << 10, 256 << 10]);
         plan.shard.log_bytes_max = plan.shard.flush_log_bytes * *random.pick(&[1, 2, 8]);
-        plan.shard.dump_chunk_bytes = *random.pick(&[4 << 10, 64 << 10]);
+        plan.shard.snapshot_chunk_bytes = *random.pick(&[4 << 10, 64 << 10]);
         plan.shard.raft.append_bytes_max = *random.pick(&[1, 1 << 10, 1 << 20]);
         plan.shard.raft.inflight_messages_max = *random.pick(&[1, 1, 4, 64]);
         if plan.shard.raft.inflight_messages_max == 1 {
@@ -650,7 +650,7 @@ impl RunPlan {
     pub fn quiet(seed: u64, nodes: usize) -> Self {
         let mut shard =
             ShardConfig { flush_log_bytes: 64 << 10, log_bytes_max: 256 << 10, ..ShardConfig::default() };
-        shard.dump_chunk_bytes = 64 << 10;
+        shard.snapshot_chunk_bytes = 64 << 10;
         Self {
             seed,
             cores: vec![2; nodes],

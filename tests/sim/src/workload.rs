@@ -18,7 +18,7 @@ use crate::workload::routed_requests::RoutedRequests;
 use crate::world::World;
 use crate::world::clock::MS;
 use crate::world::event::Event;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_raft::Nanos;
 use floe_shard::{MemberChange, NodeId, Seat, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,7 +133,7 @@ impl Workload {
         world: &mut World,
         checkers: &ReplicaCheckers,
         client: ClientId,
-        answer: Option<Reply>,
+        answer: Option<Response>,
     ) {
         let now = world.queue.now();
         match self.clients.end(now, client, answer, &checkers.safety) {

@@ -1,14 +1,14 @@
 //! Examples of control frames, for the target `frame`.
 
 use floe::{Balance, Policy, RangePin};
-use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
+use floe_core::placement::{Change, MetaRequest, MetaResponse, NodeInfo};
 use floe_core::protocol::control::listing::{Listing, Lookup, Members, Page};
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest, Tune};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse, Tune};
 use floe_shard::transaction::Span;
 
 pub(super) fn examples() -> impl Iterator<Item = Vec<u8>> {
     let requests = requests().map(|request| ControlMessage::Request { id: 1, remaining_ns: 2, request });
-    let replies = replies().map(|reply| ControlMessage::Reply(1, reply));
+    let responses = responses().map(|response| ControlMessage::Response(1, response));
     let page = || Page { shards: vec![(vec![1, 2], 3)] };
     let others = [
         ControlMessage::Farewell,
@@ -25,7 +25,7 @@ pub(super) fn examples() -> impl Iterator<Item = Vec<u8>> {
             replication: 3,
         })),
     ];
-    requests.chain(replies).chain(others).map(|message| message.encode().expect("it is small"))
+    requests.chain(responses).chain(others).map(|message| message.encode().expect("it is small"))
 }
 
 fn keys() -> Vec<Vec<u8>> {
@@ -83,17 +83,18 @@ fn requests() -> impl Iterator<Item = ControlRequest> {
     to_placement_driver.into_iter().chain(changes).map(ControlRequest::Meta).chain(to_node)
 }
 
-fn replies() -> impl Iterator<Item = Result<ControlReply, ControlError>> {
+fn responses() -> impl Iterator<Item = Result<ControlResponse, ControlError>> {
     let from_placement_driver = [
-        MetaReply::Ranges(1, keys()),
-        MetaReply::NotYet,
-        MetaReply::Gossip(vec![node()], None),
-        MetaReply::Version(1),
-        MetaReply::Shard(1),
-        MetaReply::Automatic(keys()),
-        MetaReply::Leaders(vec![(1, 2)]),
+        MetaResponse::Ranges(1, keys()),
+        MetaResponse::NotYet,
+        MetaResponse::Gossip(vec![node()], None),
+        MetaResponse::Version(1),
+        MetaResponse::Shard(1),
+        MetaResponse::Automatic(keys()),
+        MetaResponse::Leaders(vec![(1, 2)]),
     ];
-    let from_node = [ControlReply::Notice(None), ControlReply::Ranges(1, keys()), ControlReply::RecordStore];
+    let from_node =
+        [ControlResponse::Notice(None), ControlResponse::Ranges(1, keys()), ControlResponse::RecordStore];
     let errors = [
         ControlError::Refused("why".into()),
         ControlError::Denied("why".into()),
@@ -103,5 +104,10 @@ fn replies() -> impl Iterator<Item = Result<ControlReply, ControlError>> {
         ControlError::Unavailable("why".into()),
         ControlError::Unanswered("why".into()),
     ];
-    from_placement_driver.map(ControlReply::Meta).into_iter().chain(from_node).map(Ok).chain(errors.map(Err))
+    from_placement_driver
+        .map(ControlResponse::Meta)
+        .into_iter()
+        .chain(from_node)
+        .map(Ok)
+        .chain(errors.map(Err))
 }

@@ -1,14 +1,14 @@
 //! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
 use super::{aligned, example_descriptor};
-use floe_core::op::{Envelope, HeldView, HolderRequest, Op, OpClass, QueueEntry, Reply, Transact};
+use floe_core::op::{Envelope, HeldView, HolderRequest, Op, OpClass, QueueEntry, Response, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
 use floe_shard::transaction::{
     Access, Change, Check, Claim, Cleanup, LeaderValidatedRange, Page, Pages, Part, Reads, Span, Ticket,
     Token, TransactionId, TransactionStep,
 };
-use floe_shard::{LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId, split_head};
+use floe_shard::{LeaderRequest, LeaderResponse, NodeId, Rejection, Route, ShardId, split_head};
 use rkyv::rancor;
 
 /// Parses the input both as the payload of a commit step and as the body of a control frame.
@@ -108,11 +108,11 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
     let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
     let results = [
-        Reply::Leader(LeaderReply::Pages(Pages::without_age(vec![page.clone()])).into()),
-        Reply::Leader(LeaderReply::Page(page).into()),
-        Reply::Snapshot((7, vec![view]).into()),
-        Reply::Refused(Refusal::WrongEpoch { descriptor: example_descriptor().into() }),
-        Reply::Refused(Refusal::Denied { reason: "the role lacks a right".into() }),
+        Response::Leader(LeaderResponse::Pages(Pages::without_age(vec![page.clone()])).into()),
+        Response::Leader(LeaderResponse::Page(page).into()),
+        Response::Snapshot((7, vec![view]).into()),
+        Response::Rejected(Rejection::WrongEpoch { descriptor: example_descriptor().into() }),
+        Response::Rejected(Rejection::Denied { reason: "the role lacks a right".into() }),
     ];
     let steps = [
         TransactionStep::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
@@ -130,10 +130,10 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         TransactionStep::Cleanup(Cleanup::CommitAll(vec![id; 2])),
     ];
     let requests = requests.into_iter().map(|op| Envelope::Request { id: 1, remaining_ns: 2, op });
-    let messages = requests.chain(results.map(|reply| Envelope::Response {
+    let messages = requests.chain(results.map(|response| Envelope::Response {
         id: 1,
         class: OpClass::Coordination,
-        reply,
+        response,
     }));
     messages.map(body_of).chain(steps.iter().map(payload_of)).collect()
 }

@@ -3,7 +3,7 @@
 use crate::allocator::ALLOCATIONS;
 use bytes::Bytes;
 use floe_core::boot_record::Founding;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::protocol::codec::{self, HEADER_LEN};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::Shortcuts;
@@ -153,8 +153,8 @@ impl Trio {
             inputs
                 .extend(effects.disk.drain(..).map(|(op, call)| Input::Disk { op, result: complete(call) }));
         }
-        for (_, reply) in effects.answers.drain(..) {
-            assert_matches!(reply, Reply::Written { .. });
+        for (_, response) in effects.answers.drain(..) {
+            assert_matches!(response, Response::Written { .. });
             self.counts.acknowledged_puts += 1;
         }
         for (to, frame) in Vec::from_iter(effects.urgent_sends.drain(..).chain(effects.sends.drain(..))) {

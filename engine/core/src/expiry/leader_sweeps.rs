@@ -7,9 +7,9 @@
 use super::tasks::Sweep;
 use super::{ExpiryTask, SWEEPS_MAX, WINDOW_MAX};
 use crate::metrics::{CoreMetrics, add};
-use crate::op::{Op, Reply};
-use floe_shard::watch::{ChangesFound, ChangesReply, ChangesRequest};
-use floe_shard::{LeaderReply, LeaderRequest, Refusal, RequestId};
+use crate::op::{Op, Response};
+use floe_shard::watch::{ChangesFound, ChangesRequest, ChangesResponse};
+use floe_shard::{LeaderRequest, LeaderResponse, Rejection, RequestId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -44,33 +44,34 @@ impl LeaderSweeps {
 
     /// Returns the responses for the slices that have ended, and stops those whose request is no longer open.
     /// Deleted rows are counted here, because a response may be lost or the placement driver may have changed.
-    pub fn take_replies(
+    pub fn take_responses(
         &mut self,
         metrics: &CoreMetrics,
         is_open: impl Fn(RequestId) -> bool,
-    ) -> Vec<(RequestId, Reply)> {
-        let mut replies = Vec::new();
+    ) -> Vec<(RequestId, Response)> {
+        let mut responses = Vec::new();
         self.running.retain(|(id, sweep)| {
             // Read this before `rest`. A task sets `rest` before it ends, so the other order could mistake a task
             // that has just finished for one that was dropped.
             let has_task = Arc::weak_count(sweep) > 0;
             let rest = sweep.rest.get();
             add(&metrics.ttl_deleted_rows, sweep.deleted.swap(0, Relaxed));
-            let reply = match rest {
+            let response = match rest {
                 Some(rest) => {
                     let found = ChangesFound::Swept { rest: rest.clone() };
-                    Reply::Leader(
-                        LeaderReply::Changes(ChangesReply { origin: 0, version: 0, found }.into()).into(),
+                    Response::Leader(
+                        LeaderResponse::Changes(ChangesResponse { origin: 0, version: 0, found }.into())
+                            .into(),
                     )
                 }
                 None if has_task => return is_open(*id),
-                None => {
-                    Reply::Refused(Refusal::Unavailable { reason: "the node is starting or stopping".into() })
-                }
+                None => Response::Rejected(Rejection::Unavailable {
+                    reason: "the node is starting or stopping".into(),
+                }),
             };
-            replies.push((*id, reply));
+            responses.push((*id, response));
             false
         });
-        replies
+        responses
     }
 }

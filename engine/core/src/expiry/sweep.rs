@@ -10,7 +10,7 @@
 
 use super::WINDOW_MAX;
 use super::tasks::{Sweep, changes_of};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
@@ -18,7 +18,7 @@ use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{SmallBytes, Span};
 use floe_shard::watch::{ChangesFound, ChangesRequest};
-use floe_shard::{Descriptor, KeyRange, LeaderRequest, Refusal, Route, WriteBatch};
+use floe_shard::{Descriptor, KeyRange, LeaderRequest, Rejection, Route, WriteBatch};
 use std::collections::VecDeque;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
@@ -62,7 +62,7 @@ struct SentBatch {
     rows: usize,
     bytes: usize,
     sent_at: Nanos,
-    reply: Wait,
+    response: Wait,
 }
 
 /// One slice. Each key of its span is either swept or in exactly one of `unread`, `retries`, `ready` and `in_flight`.
@@ -146,8 +146,8 @@ impl Slice<'_> {
             let request = ChangesRequest::Expired { span: own.into(), through };
             port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
         };
-        let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
-        let ChangesFound::Page(page) = changes_of(reply).ok()?.found else { return None };
+        let (route, response) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
+        let ChangesFound::Page(page) = changes_of(response).ok()?.found else { return None };
         for rows in page.rows.chunks(batch_rows) {
             let rows = rows.iter().map(|(key, version, _)| (key.clone(), *version)).collect();
             self.ready.push_back(DeleteBatch { route, rows });
@@ -168,18 +168,21 @@ impl Slice<'_> {
         let command = floe_shard::encode(&deletes, batch.route.range_epoch).ok()?;
         let bytes = command.len();
         let sent_at = self.port.now();
-        let reply =
+        let response =
             self.port.send(Op::Write { shard: batch.route.shard, command }, sent_at + BACKGROUND_TIMEOUT_NS);
         let rows = batch.rows.len();
-        self.in_flight.push_back(SentBatch { range: batch.range(), rows, bytes, sent_at, reply });
+        self.in_flight.push_back(SentBatch { range: batch.range(), rows, bytes, sent_at, response });
         self.ready.pop_front();
         Some(())
     }
 
     /// Waits for a batch's outcome. `None` means that the slice has to end.
-    async fn await_batch(&mut self, SentBatch { range, rows, sent_at, reply, .. }: SentBatch) -> Option<()> {
-        match reply.await {
-            Reply::Written { .. } => {
+    async fn await_batch(
+        &mut self,
+        SentBatch { range, rows, sent_at, response, .. }: SentBatch,
+    ) -> Option<()> {
+        match response.await {
+            Response::Written { .. } => {
                 self.sweep.upgrade()?.deleted.fetch_add(rows as u64, Relaxed);
                 self.slow_start_window = if self.port.now() - sent_at <= FAST_BATCH_NS {
                     WINDOW_MAX.min(self.slow_start_window + 1)
@@ -187,13 +190,13 @@ impl Slice<'_> {
                     SLOW_START_BATCHES.max(self.slow_start_window - 1)
                 };
             }
-            Reply::ConditionFailed { .. } => {
+            Response::ConditionFailed { .. } => {
                 self.retries.push(UnreadRange { range, batch_rows: rows.div_ceil(4) })
             }
             failure => {
                 self.retries.push(UnreadRange { range, batch_rows: rows });
                 // Writers that overload the shard retry, so the sweep must retry too, or it would fall behind them.
-                let is_busy = matches!(failure, Reply::Refused(Refusal::Busy(_)));
+                let is_busy = matches!(failure, Response::Rejected(Rejection::Busy(_)));
                 if !is_busy && !failure.is_routing_failure() {
                     return None;
                 }

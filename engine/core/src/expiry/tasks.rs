@@ -5,12 +5,12 @@
 //! disks treat it like any other delete.
 
 use super::sweep::sweep_slice;
-use crate::op::{Outcome, Reply};
+use crate::op::{Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use crate::routing::routing_table::Position;
 use floe_shard::transaction::Span;
-use floe_shard::watch::{ChangesFound, ChangesReply, ChangesRequest};
-use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, Route};
+use floe_shard::watch::{ChangesFound, ChangesRequest, ChangesResponse};
+use floe_shard::{Descriptor, KeyRange, LeaderRequest, LeaderResponse, Route};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
@@ -67,11 +67,11 @@ impl ExpiryTask {
     }
 }
 
-pub(super) fn changes_of(reply: Reply) -> Outcome<ChangesReply> {
-    if let LeaderReply::Changes(reply) = reply.into_leader_reply()? {
-        Ok(*reply)
+pub(super) fn changes_of(response: Response) -> Outcome<ChangesResponse> {
+    if let LeaderResponse::Changes(response) = response.into_leader_response()? {
+        Ok(*response)
     } else {
-        Err(Reply::MISMATCHED)
+        Err(Response::MISMATCHED)
     }
 }
 
@@ -82,10 +82,10 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
         let send = |(route, _): &(Route, Span)| {
             port.send_to_leader(*route, LeaderRequest::Changes(ChangesRequest::LastWrite), deadline)
         };
-        let replies = Vec::from_iter(shards.iter().map(send));
-        for (reply, (_, span)) in replies.into_iter().zip(shards) {
-            match changes_of(reply.await) {
-                Ok(reply) => found.push((span.clone(), reply.version)),
+        let responses = Vec::from_iter(shards.iter().map(send));
+        for (response, (_, span)) in responses.into_iter().zip(shards) {
+            match changes_of(response.await) {
+                Ok(response) => found.push((span.clone(), response.version)),
                 Err(failure) => {
                     _ = port.refresh_route(&Position::At(span.to_range().start), failure, deadline)
                 }
@@ -121,8 +121,8 @@ async fn request_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -
         let request = ChangesRequest::Sweep { span: requested.clone().into(), through, window };
         port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
     };
-    let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
-    let ChangesFound::Swept { rest } = changes_of(reply).ok()?.found else { return None };
+    let (_, response) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
+    let ChangesFound::Swept { rest } = changes_of(response).ok()?.found else { return None };
     let start = match rest {
         Some(rest) => rest.clip(&requested)?.start,
         None if requested.end == range.end => return Some(None),

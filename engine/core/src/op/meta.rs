@@ -1,9 +1,9 @@
-//! The results of requests to the placement driver, and their conversion to and from `Reply`. The archived layout
+//! The results of requests to the placement driver, and their conversion to and from `Response`. The archived layout
 //! is on the wire.
 
-use super::{NODE_STOPPED, Reply};
-use crate::placement::MetaReply;
-use floe_shard::{NodeId, Refusal, ShardId};
+use super::{NODE_STOPPED, Response};
+use crate::placement::MetaResponse;
+use floe_shard::{NodeId, Rejection, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Why a control request or a meta request failed.
@@ -28,7 +28,7 @@ pub enum ControlError {
 }
 
 /// The result of a meta request.
-pub type MetaResult = Result<MetaReply, ControlError>;
+pub type MetaResult = Result<MetaResponse, ControlError>;
 
 impl ControlError {
     /// The error text for a request that found no leader of the meta shard before its deadline.
@@ -40,33 +40,33 @@ impl ControlError {
     }
 }
 
-impl Reply {
-    /// Interprets this as the reply to an [`Op::Meta`](super::Op::Meta).
+impl Response {
+    /// Interprets this as the response to an [`Op::Meta`](super::Op::Meta).
     pub fn into_meta(self) -> MetaResult {
         Err(match self {
             Self::Meta(result) => return *result,
-            Self::Refused(Refusal::NoSuchShard { .. } | Refusal::AskAnother { .. }) => {
+            Self::Rejected(Rejection::NoSuchShard { .. } | Rejection::AskAnother { .. }) => {
                 ControlError::NoMetaShard
             }
-            Self::Refused(Refusal::NotLeader { leader }) => {
+            Self::Rejected(Rejection::NotLeader { leader }) => {
                 ControlError::NotLeader(leader.map(|node| node.0))
             }
-            Self::Refused(Refusal::Unavailable { reason }) => ControlError::Unavailable(reason),
-            Self::Refused(Refusal::Stopped) => ControlError::Unavailable(NODE_STOPPED.into()),
-            Self::Refused(Refusal::Denied { reason }) => ControlError::Denied(reason),
-            Self::Refused(Refusal::Busy(reason)) => ControlError::Unanswered(reason.to_string()),
+            Self::Rejected(Rejection::Unavailable { reason }) => ControlError::Unavailable(reason),
+            Self::Rejected(Rejection::Stopped) => ControlError::Unavailable(NODE_STOPPED.into()),
+            Self::Rejected(Rejection::Denied { reason }) => ControlError::Denied(reason),
+            Self::Rejected(Rejection::Busy(reason)) => ControlError::Unanswered(reason.to_string()),
             _ => ControlError::Unanswered(ControlError::NO_LEADER.into()),
         })
     }
 }
 
-/// An error that another node might not return becomes a refusal, so that routing can try elsewhere.
-impl From<MetaResult> for Reply {
+/// An error that another node might not return becomes a rejection, so that routing can try elsewhere.
+impl From<MetaResult> for Response {
     fn from(result: MetaResult) -> Self {
-        Self::Refused(match result {
-            Err(ControlError::NoMetaShard) => Refusal::NoSuchShard { shard: ShardId::META },
-            Err(ControlError::NotLeader(leader)) => Refusal::NotLeader { leader: leader.map(NodeId) },
-            Err(ControlError::Unavailable(reason)) => Refusal::Unavailable { reason },
+        Self::Rejected(match result {
+            Err(ControlError::NoMetaShard) => Rejection::NoSuchShard { shard: ShardId::META },
+            Err(ControlError::NotLeader(leader)) => Rejection::NotLeader { leader: leader.map(NodeId) },
+            Err(ControlError::Unavailable(reason)) => Rejection::Unavailable { reason },
             result => return Self::Meta(Box::new(result)),
         })
     }

@@ -2,7 +2,7 @@
 
 use floe_shard::ownership::MergeRequest;
 use floe_shard::transaction::{Check, Cleanup, Part, STEP_VERSION, SmallBytes, Span, Ticket};
-use floe_shard::{CommandHead, LeaderRequest, Refusal};
+use floe_shard::{CommandHead, LeaderRequest, Rejection};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// An atomic batch whose keys may span shards.
@@ -79,9 +79,9 @@ pub const NODES_ONLY_REASON: &str = "only a node may send the steps of a commit 
 
 /// Rejects a client's command if it is an internal step of a commit. Otherwise a client could abort a part of
 /// someone else's transaction.
-pub fn reject_internal_step(command: &[u8]) -> Result<(), Refusal> {
+pub fn reject_internal_step(command: &[u8]) -> Result<(), Rejection> {
     match CommandHead::version_of(command) {
-        STEP_VERSION.. => Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() }),
+        STEP_VERSION.. => Err(Rejection::BadCommand { reason: NODES_ONLY_REASON.into() }),
         _ => Ok(()),
     }
 }

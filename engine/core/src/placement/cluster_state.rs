@@ -2,11 +2,13 @@
 //! transport and the thread that watches the registry all use it. Cores poll it during housekeeping, so an update
 //! never has to wake anybody.
 
-use super::meta_request::{NodeInfo, ShardReport};
-use super::recovery::NodeRecovery;
+mod recovery;
+
+use super::meta_request::ShardReport;
+use super::registry::NodeInfo;
+use super::registry::upgrade::without_splits_and_merges;
 use super::registry::{MemberState, NodeRecord, Policy, Registry};
 use super::status::ClusterStatus;
-use super::upgrade::without_splits_and_merges;
 use super::version::{self, ClusterVersion, Releases, VersionError};
 use crate::boot_record::{BootRecord, BootstrapStage, Founding};
 use crate::initial_ids::InitialIds;
@@ -14,6 +16,7 @@ use bytes::Bytes;
 use floe_raft::{Nanos, ReplicaId, if_planted};
 use floe_shard::{Descriptor, NodeId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
+use recovery::NodeRecovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -62,7 +65,7 @@ pub struct LockedState {
     /// The latest status from the placement driver, and when it arrived.
     pub status: Option<(Nanos, ClusterStatus)>,
     pub placement_term: u64,
-    /// A caller is waiting for the placement driver's next reply, so the next report should be sent now.
+    /// A caller is waiting for the placement driver's next response, so the next report should be sent now.
     pub is_report_requested: bool,
     /// The descriptor with which to bootstrap the meta shard. The first shard's core posts it for the meta shard's
     /// core.

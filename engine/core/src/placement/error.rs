@@ -1,13 +1,14 @@
 //! Why the placement driver rejects a request. The errors of splits, pins, merges, TTL rules and the cluster version
 //! are defined next to their checks. Callers on other nodes get the message as a `ControlError::Refused`.
 
-use super::merges::MergeError;
-use super::planner::MOVE_RECORDS_MAX;
-use super::range_pin::PinError;
-use super::splits::SplitError;
+use super::limits::MOVE_RECORDS_MAX;
+use super::limits::mebibytes;
+use super::range_pin::{PinError, RangePin};
 use super::ttl::TtlError;
 use super::version::VersionError;
-use floe_shard::{Answer, BadDescriptor, BusyReason, CommandError, Refusal};
+use crate::key_text::escape;
+use floe_shard::KEY_BYTES_MAX;
+use floe_shard::{Answer, BadDescriptor, BusyReason, CommandError, Rejection};
 
 /// Why a meta request was rejected. It had no effect on the registry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -120,9 +121,43 @@ pub(crate) enum MetaShardError {
 impl From<Answer> for MetaShardError {
     fn from(answer: Answer) -> Self {
         match answer {
-            Answer::Refused(Refusal::Busy(reason)) => Self::Busy(reason),
-            Answer::Refused(Refusal::Unavailable { reason }) => Self::Unavailable(reason),
+            Answer::Rejected(Rejection::Busy(reason)) => Self::Busy(reason),
+            Answer::Rejected(Rejection::Unavailable { reason }) => Self::Unavailable(reason),
             other => Self::NotProposed(other.into()),
         }
     }
+}
+
+/// Why two shards cannot merge.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MergeError {
+    #[error("the empty key is not a boundary; `floe split` lists the boundaries")]
+    EmptyKey,
+    #[error("the pin {pin} needs the boundary \"{}\": remove the pin first", escape(key))]
+    Pinned { key: Vec<u8>, pin: Box<RangePin> },
+    #[error(
+        "the {side} side, shard {shard}, is too large: with its {} the merged shard would split again",
+        mebibytes(*bytes)
+    )]
+    TooLarge { side: &'static str, shard: u64, bytes: u64 },
+    #[error("the state machine of node {0} does not implement `merge`")]
+    MachineCannotMerge(u64),
+    /// One of the shards has rejected the merge, for this reason.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+/// Why a split cannot be requested or cancelled.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SplitError {
+    #[error("no shard can split: the state machine of node {0} does not implement `split`")]
+    MachineCannotSplit(u64),
+    #[error("no shard can split until node {0} has reported to the meta shard: start it, or drain it")]
+    NodeNotReported(u64),
+    #[error("a key of {0} bytes can't be a boundary: it must have 1 to {KEY_BYTES_MAX} bytes")]
+    KeyLength(usize),
+    #[error("\"{}\" is within the pin {pin}: remove that pin first", escape(key))]
+    Pinned { key: Vec<u8>, pin: Box<RangePin> },
+    #[error("{0} boundaries would be pending, which is too many: request fewer at a time")]
+    TooManyCuts(usize),
 }

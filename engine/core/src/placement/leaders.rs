@@ -1,5 +1,5 @@
 //! [`Leaders`] is the placement driver's leader balancer. Each node sends its [`Load`] once per report interval,
-//! and the reply recommends a better leader for some of the shards that it leads. The node then transfers their
+//! and the response recommends a better leader for some of the shards that it leads. The node then transfers their
 //! leadership. Nothing is persisted, and elections never wait for the balancer.
 //!
 //! The voters of a shard are compared by these criteria, in order:
@@ -30,13 +30,13 @@
 //! All times in this module are counted in report intervals.
 
 use super::directory::{Directory, Listing};
-use super::slowness::{NodeLatencies, slow_nodes};
+use super::meta_request::Load;
+use super::slowness::slow_nodes;
 use super::sweep::SLICE;
 use super::{MemberState, Registry};
 use crate::initial_ids::CORES_MIN;
 use floe_os::environment::len_limit;
 use floe_shard::ShardId;
-use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Intervals = u64;
@@ -58,22 +58,8 @@ const MEASURED_WITHIN: Intervals = 22;
 /// average rate per core.
 const HOT_RATE: u64 = 100;
 const HOT_RATE_DIVISOR: u64 = 8;
-/// The maximum number of transfers in one reply.
+/// The maximum number of transfers in one response.
 const TRANSFERS_MAX: usize = 512;
-
-/// A node's load over the last few seconds. The archived layout is part of protocol 7.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Load {
-    pub(crate) node: u64,
-    pub(crate) boot_epoch: u64,
-    pub(crate) cores: u16,
-    /// Whether all its cores accept writes and leaderships.
-    pub(crate) is_fit: bool,
-    pub(crate) times: NodeLatencies,
-    pub(crate) requests_per_second: u32,
-    /// The busiest shards of each core, with their requests per second.
-    pub(crate) busiest: Vec<(u64, u32)>,
-}
 
 /// The balancer's model of one node.
 #[derive(Default)]

@@ -8,6 +8,7 @@
 //! afterwards its leader finishes the merge by itself. An order names the range epochs of both shards, so a delayed
 //! one is harmless.
 
+use super::error::MergeError;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
@@ -17,12 +18,9 @@ use floe_shard::Descriptor;
 use floe_shard::ownership::MERGE_BYTES_MAX;
 
 use super::directory::{Directory, Listing};
-use super::meta_request::MetaReply;
-use super::range_pin::RangePin;
+use super::meta_request::MetaResponse;
 use super::registry::{Registry, SplitRecord};
-use super::status::mebibytes;
 use super::sweep::SLICE;
-use crate::key_text::escape;
 
 /// The maximum number of concurrent automatic merges.
 const RUNNING_MAX: usize = 16;
@@ -65,25 +63,6 @@ pub(crate) enum FreezeOutcome {
     Rejected(String),
 }
 
-/// Why two shards cannot merge.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum MergeError {
-    #[error("the empty key is not a boundary; `floe split` lists the boundaries")]
-    EmptyKey,
-    #[error("the pin {pin} needs the boundary \"{}\": remove the pin first", escape(key))]
-    Pinned { key: Vec<u8>, pin: Box<RangePin> },
-    #[error(
-        "the {side} side, shard {shard}, is too large: with its {} the merged shard would split again",
-        mebibytes(*bytes)
-    )]
-    TooLarge { side: &'static str, shard: u64, bytes: u64 },
-    #[error("the state machine of node {0} does not implement `merge`")]
-    MachineCannotMerge(u64),
-    /// One of the shards has rejected the merge, for this reason.
-    #[error("{0}")]
-    Rejected(String),
-}
-
 /// What the planning of merges needs to know in addition to the registry.
 pub(super) struct MergeContext<'a> {
     pub now: Nanos,
@@ -121,7 +100,7 @@ impl Merges {
     /// Serves an operator's request to remove the boundary at `key`. It is called repeatedly until the boundary is
     /// gone.
     ///
-    /// The merge starts only if the shard `seen` still begins at `key`. Otherwise the reply names the shard that
+    /// The merge starts only if the shard `seen` still begins at `key`. Otherwise the response names the shard that
     /// does, so that a delayed request cannot remove a boundary that was created later.
     pub fn merge_on_request(
         &mut self,
@@ -130,7 +109,7 @@ impl Merges {
         draft: &mut Registry,
         directory: &mut Directory,
         context: &MergeContext,
-    ) -> Result<MetaReply, MergeError> {
+    ) -> Result<MetaResponse, MergeError> {
         if key.is_empty() {
             return Err(MergeError::EmptyKey);
         }
@@ -139,7 +118,7 @@ impl Merges {
         }
 
         self.end_orders(context.now, directory);
-        let Some(right) = directory.owner_of(key) else { return Ok(MetaReply::NotYet) };
+        let Some(right) = directory.owner_of(key) else { return Ok(MetaResponse::NotYet) };
         if right.descriptor.range.start != key {
             // Callers learn of a split before the directory does, so the boundary may already exist. A cancelled
             // order no longer has its key, but its split may have happened too.
@@ -149,12 +128,12 @@ impl Merges {
                     && seen.is_none_or(|seen| seen == order.child)
             };
             if draft.splits.iter().any(may_have_split) {
-                return Ok(MetaReply::NotYet);
+                return Ok(MetaResponse::NotYet);
             }
-            return Ok(MetaReply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
+            return Ok(MetaResponse::Ranges(0, vec![right.descriptor.encode().to_vec()]));
         }
         if seen != Some(right.shard()) {
-            return Ok(MetaReply::Shard(right.shard()));
+            return Ok(MetaResponse::Shard(right.shard()));
         }
         if let Some(why) =
             self.running.get(&right.shard()).and_then(|RunningMerge { order, .. }| order.rejection())
@@ -164,7 +143,7 @@ impl Merges {
             return Err(error);
         }
 
-        let Some(left) = directory.ending_at(key) else { return Ok(MetaReply::NotYet) };
+        let Some(left) = directory.ending_at(key) else { return Ok(MetaResponse::NotYet) };
         // Reject a merge that the next split by size would undo.
         let split_size = context.split_size(draft.policy.split_bytes);
         if split_size > 0 && left.bytes + right.bytes >= split_size {
@@ -176,7 +155,7 @@ impl Merges {
             self.begin([left, right], directory.kept.has(key), context.now);
             directory.kept.set(key, false);
         }
-        Ok(MetaReply::NotYet)
+        Ok(MetaResponse::NotYet)
     }
 
     /// Removes finished orders, and searches the next slice of the shards for automatic merges.

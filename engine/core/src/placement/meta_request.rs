@@ -1,15 +1,16 @@
-//! *Meta requests* are the requests to the placement driver. Their archived layouts, and those of their replies,
+//! *Meta requests* are the requests to the placement driver. Their archived layouts, and those of their responses,
 //! are part of the protocol.
 //!
-//! A meta request is sent again when its reply is late, so duplicates can arrive at any time. A delayed "drain node
+//! A meta request is sent again when its response is late, so duplicates can arrive at any time. A delayed "drain node
 //! 3" must not undo a later "admit node 3", for example. Operators' changes therefore use compare-and-swap: the
 //! sender first asks for the registry's version, and then sends a [`MetaRequest::ChangeAt`] or a
 //! [`MetaRequest::SplitAt`] that has no effect unless the registry still has that version. Every accepted change
 //! increments the version, even if it finds nothing to do.
 
-use super::Load;
 use super::range_pin::RangePin;
+use super::registry::NodeInfo;
 use super::registry::{Policy, Registry};
+use super::slowness::NodeLatencies;
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use super::ttl::Rule;
 use bytes::Bytes;
@@ -23,21 +24,6 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 const MAGIC: &[u8] = b"floemet2";
-
-/// A node's description of itself.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeInfo {
-    /// The node's number. While the node is joining, this is the number in its certificate, or 0.
-    pub node: u64,
-    /// Its directory id.
-    pub store: u128,
-    /// The boot epoch of its current start.
-    pub boot_epoch: u64,
-    /// The address at which others reach it.
-    pub address: String,
-    /// Its labels, such as `zone=a`, starting with the largest failure domain.
-    pub labels: Vec<String>,
-}
 
 /// A node's periodic report to the placement driver.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -79,7 +65,7 @@ pub struct ShardReport {
 pub enum MetaRequest {
     /// A node's periodic report.
     Report(Report),
-    /// Changes the registry unconditionally. The reply is a committed registry that includes the change. Nodes use
+    /// Changes the registry unconditionally. The response is a committed registry that includes the change. Nodes use
     /// this to join.
     Change(Change),
     /// Asks for the cluster's status.
@@ -88,7 +74,7 @@ pub enum MetaRequest {
     Explain(u64),
     /// Asks which moves would start now under [`Balance::Full`](super::Balance).
     Plan,
-    /// Gossip between two nodes: the sender's node infos and its copy of the registry. The receiver replies with
+    /// Gossip between two nodes: the sender's node infos and its copy of the registry. The receiver responses with
     /// its own.
     Gossip(Vec<NodeInfo>, Option<Registry>),
     /// Retired. These two keep the numbers of the later variants.
@@ -99,9 +85,9 @@ pub enum MetaRequest {
     /// Asks which orders are making no progress.
     Stuck,
     /// Requests shard boundaries at these keys, if the registry still has this version. `None` only asks for the
-    /// version. The reply is sent once they exist.
+    /// version. The response is sent once they exist.
     SplitAt(Option<u64>, Vec<Vec<u8>>),
-    /// Removes the boundary at this key, provided that the given shard still begins there. The reply is sent once
+    /// Removes the boundary at this key, provided that the given shard still begins there. The response is sent once
     /// the boundary is gone.
     Merge(Option<u64>, Vec<u8>),
     /// Asks at which of these keys shards may merge automatically.
@@ -158,10 +144,10 @@ pub enum Change {
     FinishUpgrade,
 }
 
-/// The reply to a successful [`MetaRequest`].
+/// The response to a successful [`MetaRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum MetaReply {
-    /// The reply to a report.
+pub enum MetaResponse {
+    /// The response to a report.
     ReportAccepted {
         /// The placement driver's term. When it changes, the node must report all its shards again.
         term: u64,
@@ -172,33 +158,33 @@ pub enum MetaReply {
         /// Encoded descriptors that are newer than those in the report.
         newer: Vec<Vec<u8>>,
     },
-    /// The reply to a change.
+    /// The response to a change.
     Changed(Registry),
-    /// The reply to [`MetaRequest::Status`].
+    /// The response to [`MetaRequest::Status`].
     Status(ClusterStatus),
-    /// The reply to [`MetaRequest::Explain`].
+    /// The response to [`MetaRequest::Explain`].
     Explanation(Explanation),
-    /// The reply to [`MetaRequest::Plan`].
+    /// The response to [`MetaRequest::Plan`].
     Plan(Vec<MoveStatus>),
-    /// The reply to a split or a merge: the position at which to continue, and a page of encoded
+    /// The response to a split or a merge: the position at which to continue, and a page of encoded
     /// descriptors. For a split, the position is the number of requested keys that the page covers, after sorting
     /// them and removing duplicates. 0 means that it covers all of them.
     Ranges(u64, Vec<Vec<u8>>),
     /// The request must be evaluated again shortly. This never leaves the placement driver's core.
     NotYet,
-    /// The reply to [`MetaRequest::Gossip`].
+    /// The response to [`MetaRequest::Gossip`].
     Gossip(Vec<NodeInfo>, Option<Registry>),
-    /// A reply to [`MetaRequest::ChangeAt`] or [`MetaRequest::SplitAt`]: nothing was changed, because the registry
+    /// A response to [`MetaRequest::ChangeAt`] or [`MetaRequest::SplitAt`]: nothing was changed, because the registry
     /// has this version.
     Version(u64),
-    /// The reply to [`MetaRequest::Stuck`].
+    /// The response to [`MetaRequest::Stuck`].
     Stuck(Vec<StuckOrder>),
-    /// A reply to [`MetaRequest::Merge`]: nothing was changed, because this is the shard that begins at the key.
+    /// A response to [`MetaRequest::Merge`]: nothing was changed, because this is the shard that begins at the key.
     Shard(u64),
-    /// The reply to [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: the keys at which shards
+    /// The response to [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: the keys at which shards
     /// may merge automatically.
     Automatic(Vec<Vec<u8>>),
-    /// The reply to [`MetaRequest::Load`]: some of the node's shards, each with the node that should lead it.
+    /// The response to [`MetaRequest::Load`]: some of the node's shards, each with the node that should lead it.
     Leaders(Vec<(u64, u64)>),
     /// The TTL rules, each with how long it is overdue, followed by the rules that a recovery has removed.
     Ttls(Vec<(Rule, u64)>, Vec<Rule>),
@@ -213,4 +199,18 @@ where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
 {
     decode_with_magic(MAGIC, bytes)
+}
+
+/// A node's load over the last few seconds. The archived layout is part of protocol 7.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    pub(crate) node: u64,
+    pub(crate) boot_epoch: u64,
+    pub(crate) cores: u16,
+    /// Whether all its cores accept writes and leaderships.
+    pub(crate) is_fit: bool,
+    pub(crate) times: NodeLatencies,
+    pub(crate) requests_per_second: u32,
+    /// The busiest shards of each core, with their requests per second.
+    pub(crate) busiest: Vec<(u64, u32)>,
 }

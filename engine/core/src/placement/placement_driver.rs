@@ -8,14 +8,17 @@
 //!
 //! For example, a request to drain node 3 marks the node as draining in the draft. The core proposes the draft and
 //! parks the request. When it evaluates the request again after the commit, there is nothing left to change, and
-//! the operator gets the reply.
+//! the operator gets the response.
 
 use super::directory::{Directory, Listing};
+use super::error::MergeError;
 use super::error::{MetaShardError, MoveError, NodeError, PlacementError};
 use super::leaders::Leaders;
-use super::merges::{MergeContext, MergeError, MergeOrder, Merges};
-use super::meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report};
-use super::planner::{MOVE_BACK_COOLDOWN_NS, MOVE_RECORDS_MAX, NodeHealth, Planner};
+use super::limits::MOVE_RECORDS_MAX;
+use super::merges::{MergeContext, MergeOrder, Merges};
+use super::meta_request::{Change, MetaRequest, MetaResponse, Report};
+use super::planner::{MOVE_BACK_COOLDOWN_NS, NodeHealth, Planner};
+use super::registry::NodeInfo;
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
 use super::stalls::{Stalls, WaitingOrder};
 use super::status::{ClusterStatus, NodeState, Order};
@@ -106,18 +109,18 @@ impl PlacementDriver {
     }
 
     /// Serves a meta request, and makes any resulting changes in `draft`, a copy of the committed registry. The
-    /// reply to a [`Change`] is valid only if the draft was left unchanged, because only then is the change
+    /// response to a [`Change`] is valid only if the draft was left unchanged, because only then is the change
     /// committed.
     pub fn answer(
         &mut self,
         now: Nanos,
         meta_request: &MetaRequest,
         draft: &mut Registry,
-    ) -> Result<MetaReply, PlacementError> {
+    ) -> Result<MetaResponse, PlacementError> {
         draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
             MetaRequest::Report(report) => self.on_report(now, report, draft)?,
-            MetaRequest::Load(load) => MetaReply::Leaders(self.leaders.advise(
+            MetaRequest::Load(load) => MetaResponse::Leaders(self.leaders.advise(
                 now / self.interval_ns,
                 load,
                 draft,
@@ -128,19 +131,19 @@ impl PlacementDriver {
             }
             MetaRequest::Change(change) => {
                 self.apply_change(now, change, draft)?;
-                MetaReply::Changed(draft.clone())
+                MetaResponse::Changed(draft.clone())
             }
             MetaRequest::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
-            MetaRequest::Status => MetaReply::Status(self.status(now, draft)),
+            MetaRequest::Status => MetaResponse::Status(self.status(now, draft)),
             MetaRequest::Explain(shard) => {
-                MetaReply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
+                MetaResponse::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
             }
             MetaRequest::Plan => {
                 let mut trial = draft.clone();
                 trial.policy.balance = Balance::Full;
                 let plan = self.planner(now, &trial).plan(self.directory.ids_from(0));
                 let planner = self.planner(now, draft);
-                MetaReply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
+                MetaResponse::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
             MetaRequest::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
             MetaRequest::Merge(seen_version, key) => {
@@ -150,7 +153,7 @@ impl PlacementDriver {
             }
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
-            MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
+            MetaRequest::Stuck => MetaResponse::Stuck(self.stalls.stuck(now, self.interval_ns)),
             MetaRequest::Gossip(..)
             | MetaRequest::RetiredSplit
             | MetaRequest::RetiredRanges
@@ -314,7 +317,7 @@ impl PlacementDriver {
         now: Nanos,
         report: &Report,
         draft: &mut Registry,
-    ) -> Result<MetaReply, PlacementError> {
+    ) -> Result<MetaResponse, PlacementError> {
         // Copy the registry before changing the draft, because nodes must only ever receive committed versions.
         let registry = (draft.version > report.known).then(|| draft.clone());
         let NodeInfo { node, store, boot_epoch, .. } = report.node_info;
@@ -353,7 +356,7 @@ impl PlacementDriver {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.tick_placement(now, draft),
         };
-        Ok(MetaReply::ReportAccepted { term: self.term, registry, status: status.into(), newer })
+        Ok(MetaResponse::ReportAccepted { term: self.term, registry, status: status.into(), newer })
     }
 
     /// Does the periodic planning: removes finished orders, updates the states of nodes that are leaving, and
@@ -475,7 +478,7 @@ impl PlacementDriver {
         }
     }
 
-    /// Makes a change only if the registry still has the version that the sender has seen. Otherwise replies with
+    /// Makes a change only if the registry still has the version that the sender has seen. Otherwise responses with
     /// the current version.
     fn change_at(
         &mut self,
@@ -483,13 +486,13 @@ impl PlacementDriver {
         seen_version: Option<u64>,
         change: &Change,
         draft: &mut Registry,
-    ) -> Result<MetaReply, PlacementError> {
+    ) -> Result<MetaResponse, PlacementError> {
         let mut changed = draft.clone();
         self.apply_change(now, change, &mut changed)?;
         Ok(if accept_if_current(seen_version, changed, draft) {
-            MetaReply::Changed(draft.clone())
+            MetaResponse::Changed(draft.clone())
         } else {
-            MetaReply::Version(draft.version)
+            MetaResponse::Version(draft.version)
         })
     }
 
@@ -500,18 +503,18 @@ impl PlacementDriver {
         seen_version: Option<u64>,
         keys: &[Vec<u8>],
         draft: &mut Registry,
-    ) -> Result<MetaReply, PlacementError> {
+    ) -> Result<MetaResponse, PlacementError> {
         self.plan_splits(now, draft);
         let mut changed = draft.clone();
-        let reply = changed.cut(keys, &self.directory)?;
-        if reply == MetaReply::NotYet && !accept_if_current(seen_version, changed, draft) {
-            return Ok(MetaReply::Version(draft.version));
+        let response = changed.cut(keys, &self.directory)?;
+        if response == MetaResponse::NotYet && !accept_if_current(seen_version, changed, draft) {
+            return Ok(MetaResponse::Version(draft.version));
         }
         for key in keys.iter() {
             self.directory.kept.set(key, true);
         }
         self.plan_splits(now, draft);
-        Ok(reply)
+        Ok(response)
     }
 
     /// Applies a change to the draft. Requests are evaluated repeatedly, so a change that is already in effect

@@ -19,9 +19,11 @@ mod overview;
 mod waiting;
 
 use super::directory::{Directory, Listing};
+use super::limits::MOVE_RECORDS_MAX;
 use super::range_pin::RangePin;
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Registry};
-use super::status::{NodeState, mebibytes};
+use super::status::NodeState;
+use crate::placement::limits::mebibytes;
 use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +37,6 @@ const SMALL_PER_MOVE: u32 = 8;
 /// The maximum number of moves that are making progress at the same time. All moves are stored in the registry, a
 /// single row that is sent to every node whenever it changes.
 pub(super) const MOVES_MAX: usize = 256;
-/// The maximum number of moves in the registry, including blocked ones.
-pub(super) const MOVE_RECORDS_MAX: usize = 2048;
 
 /// What the placement driver knows about a node in addition to the registry.
 #[derive(Clone, Copy)]

@@ -37,7 +37,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `node` | what a survivor stores and responds |
+//! | `../cluster_state/recovery.rs` | what a survivor stores and responds |
 //! | `losses` | how a lost node that comes back learns that it is excluded |
 //! | `report` | combines the surveys into the state of each shard and the owner of each key |
 //! | `stale_copy` | rows of a lost child that survive only in a replica of its parent |
@@ -48,7 +48,6 @@
 mod assessment;
 mod floors;
 mod losses;
-mod node;
 mod recoverer;
 mod report;
 mod stale_copy;
@@ -62,8 +61,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::registry::{Balance, MemberState, Registry};
 
 pub use assessment::{LostShard, RecoveryPlan};
+pub(crate) use floors::VERSIONS_AHEAD;
 pub use losses::{LOST_NODE_TEXT, Losses, lost_node_message};
-pub(crate) use node::NodeRecovery;
 pub use recoverer::{Recoverer, RecoveryOptions, RecoveryStep};
 
 /// After the meta shard was recovered, the next node that joins skips this many numbers, because the lost majority
@@ -110,7 +109,7 @@ pub struct StoredPlan {
     pub orders: Vec<(u64, u64, RecoveryOrder)>,
 }
 
-/// A request to a survivor. The sender repeats it as long as the reply is [`RecoveryReply::NotYet`].
+/// A request to a survivor. The sender repeats it as long as the response is [`RecoveryResponse::NotYet`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryRequest {
     /// Makes a plan durable, and bars its lost nodes.
@@ -130,9 +129,9 @@ pub struct SurveyPage {
     pub skipped: u64,
 }
 
-/// The reply to a successful [`RecoveryRequest`].
+/// The response to a successful [`RecoveryRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum RecoveryReply {
+pub enum RecoveryResponse {
     /// The node is still working on the request.
     NotYet,
     /// The plan is durable.

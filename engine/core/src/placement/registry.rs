@@ -4,13 +4,13 @@
 //! Its archived layout is a format on disk and on the wire, so newer fields occupy what used to be padding. A stored
 //! registry begins with the magic `floemet4`. `upgrade.rs` reads those with an older magic.
 
+pub(super) mod upgrade;
+
+use super::error::MergeError;
 use super::error::{NodeError, PlacementError};
-use super::merges::MergeError;
-use super::meta_request::NodeInfo;
+use super::limits::SPLIT_MIB_MIN;
 use super::range_pin::RangePin;
-use super::split_size::SPLIT_MIB_MIN;
-use super::upgrade;
-use super::version::ClusterVersion;
+use super::version::{ClusterVersion, Releases, VersionError};
 use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -398,5 +398,56 @@ impl Registry {
             replication,
             boundaries: self.boundaries.clone(),
         })
+    }
+}
+
+/// A node's description of itself.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeInfo {
+    /// The node's number. While the node is joining, this is the number in its certificate, or 0.
+    pub node: u64,
+    /// Its directory id.
+    pub store: u128,
+    /// The boot epoch of its current start.
+    pub boot_epoch: u64,
+    /// The address at which others reach it.
+    pub address: String,
+    /// Its labels, such as `zone=a`, starting with the largest failure domain.
+    pub labels: Vec<String>,
+}
+
+impl Registry {
+    /// The cluster's version.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_version
+    }
+
+    /// Returns the registry with the newest version, if its own is one that this build does not serve.
+    pub(crate) fn upgraded(&self) -> Option<Self> {
+        (self.cluster_version < ClusterVersion::PREVIOUS)
+            .then(|| Self { cluster_version: ClusterVersion::NEWEST, ..self.clone() })
+    }
+
+    /// Whether the cluster is a single node without an address, which no operator's command can reach.
+    pub(super) fn is_embedded(&self) -> bool {
+        matches!(&self.nodes[..], [only] if only.node_info.address.is_empty())
+    }
+
+    /// See [`Change::FinishUpgrade`](super::Change). The release of a node that is down counts as unknown, because
+    /// it may be in the middle of a rollback.
+    pub(super) fn finish_upgrade(
+        &mut self,
+        releases: &Releases,
+        is_up: impl Fn(u64) -> bool,
+    ) -> Result<(), VersionError> {
+        let unready =
+            releases.iter().find(|(node, release)| **release < ClusterVersion::NEWEST || !is_up(node.0));
+        if self.cluster_version < ClusterVersion::NEWEST
+            && let Some((node, _)) = unready
+        {
+            return Err(VersionError::NodeNotReady(node.0));
+        }
+        self.cluster_version = ClusterVersion::NEWEST;
+        Ok(())
     }
 }

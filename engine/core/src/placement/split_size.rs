@@ -9,9 +9,9 @@
 //! covers a policy that an earlier release has written, because it leaves the second field zeroed.
 
 use super::directory::Directory;
+use super::limits::SPLIT_MIB_MIN;
 use super::registry::Policy;
 
-pub(super) const SPLIT_MIB_MIN: u16 = 512;
 const SPLIT_MIB_MAX: u16 = 4096;
 /// The split size is the data per node divided by this.
 const SHARDS_PER_NODE: u64 = 500;

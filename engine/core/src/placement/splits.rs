@@ -14,10 +14,10 @@
 
 use super::directory::{Directory, Listing};
 use super::error::PlacementError;
-use super::meta_request::MetaReply;
+use super::error::SplitError;
+use super::meta_request::MetaResponse;
 use super::range_pin::{PinError, RangePin};
 use super::registry::{Balance, MemberState, Registry, SplitRecord};
-use crate::key_text::escape;
 use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange, ShardId};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -35,23 +35,8 @@ const SKIPPED_BELOW: u64 = 1 << 15;
 /// The space that cuts, and then pins, may take in the registry.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
-/// The reply to a split request ends with the key whose descriptors bring it to this size.
+/// The response to a split request ends with the key whose descriptors bring it to this size.
 const PAGE_BYTES: usize = 256 << 10;
-
-/// Why a split cannot be requested or cancelled.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SplitError {
-    #[error("no shard can split: the state machine of node {0} does not implement `split`")]
-    MachineCannotSplit(u64),
-    #[error("no shard can split until node {0} has reported to the meta shard: start it, or drain it")]
-    NodeNotReported(u64),
-    #[error("a key of {0} bytes can't be a boundary: it must have 1 to {KEY_BYTES_MAX} bytes")]
-    KeyLength(usize),
-    #[error("\"{}\" is within the pin {pin}: remove that pin first", escape(key))]
-    Pinned { key: Vec<u8>, pin: Box<RangePin> },
-    #[error("{0} boundaries would be pending, which is too many: request fewer at a time")]
-    TooManyCuts(usize),
-}
 
 impl Registry {
     /// Fails unless every node's state machine is known to support splits.
@@ -92,10 +77,10 @@ impl Registry {
 
     /// Returns the keys at which shards may merge automatically: those that are neither kept nor initial
     /// boundaries.
-    pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaReply {
+    pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaResponse {
         let is_initial_boundary =
             |key: &[u8]| directory.is_boundary(key) && (key.is_empty() || self.is_initial_boundary(key));
-        MetaReply::Automatic(
+        MetaResponse::Automatic(
             keys.iter()
                 .filter(|key| !directory.kept.has(key) && !is_initial_boundary(key))
                 .cloned()
@@ -104,11 +89,11 @@ impl Registry {
     }
 
     /// Stops keeping these boundaries, except for those that are still pending as cuts.
-    pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> MetaReply {
+    pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> MetaResponse {
         for key in keys.iter().filter(|key| !self.cuts.contains(*key)) {
             directory.kept.set(key, false);
         }
-        if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { MetaReply::NotYet }
+        if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { MetaResponse::NotYet }
     }
 
     /// Returns the pin that forbids a split at this key, if there is one.
@@ -116,9 +101,13 @@ impl Registry {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }
 
-    /// Adds the keys as cuts. The reply is `NotYet` until all of them are boundaries, and then one page of the
+    /// Adds the keys as cuts. The response is `NotYet` until all of them are boundaries, and then one page of the
     /// shards on both sides of them.
-    pub(super) fn cut(&mut self, keys: &[Vec<u8>], directory: &Directory) -> Result<MetaReply, SplitError> {
+    pub(super) fn cut(
+        &mut self,
+        keys: &[Vec<u8>],
+        directory: &Directory,
+    ) -> Result<MetaResponse, SplitError> {
         if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(SplitError::KeyLength(key.len()));
         }
@@ -137,7 +126,7 @@ impl Registry {
         }
 
         if !missing.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
-            return Ok(MetaReply::NotYet);
+            return Ok(MetaResponse::NotYet);
         }
         Ok(page_of_adjacent_shards(&keys, directory))
     }
@@ -288,13 +277,13 @@ impl Registry {
 }
 
 /// Returns the descriptors on both sides of as many of the keys as fit into one page.
-fn page_of_adjacent_shards(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
+fn page_of_adjacent_shards(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaResponse {
     let mut page = Vec::new();
     let mut bytes = 0;
     let mut last = None;
     for (done, key) in (0..).zip(keys) {
         if bytes >= PAGE_BYTES {
-            return MetaReply::Ranges(done, page);
+            return MetaResponse::Ranges(done, page);
         }
         for shard in [directory.ending_at(key), directory.owner_of(key)].into_iter().flatten() {
             if last.replace(shard.shard()) != Some(shard.shard()) {
@@ -304,7 +293,7 @@ fn page_of_adjacent_shards(keys: &BTreeSet<&[u8]>, directory: &Directory) -> Met
             }
         }
     }
-    MetaReply::Ranges(0, page)
+    MetaResponse::Ranges(0, page)
 }
 
 impl SplitRecord {

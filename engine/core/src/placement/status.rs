@@ -1,6 +1,7 @@
 //! The types in which the placement driver describes the cluster to operators. `floe` re-exports them, and their
 //! archived layouts are part of the protocol.
 
+use super::limits::mebibytes;
 use super::range_pin::RangePin;
 use super::registry::Policy;
 use super::version::ClusterVersion;
@@ -189,8 +190,4 @@ pub struct Explanation {
     pub verdict: String,
     /// One line of text per node, with its load and whether it has a replica or could get one.
     pub nodes: Vec<String>,
-}
-
-pub(super) fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

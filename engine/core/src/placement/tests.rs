@@ -94,7 +94,7 @@ impl TestCluster {
         cluster
     }
 
-    fn change(&mut self, change: Change) -> Result<MetaReply, PlacementError> {
+    fn change(&mut self, change: Change) -> Result<MetaResponse, PlacementError> {
         self.placement_driver.answer(self.now, &MetaRequest::Change(change), &mut self.registry)
     }
 
@@ -110,7 +110,7 @@ impl TestCluster {
         self.change(Change::Join(NodeInfo { store, labels, ..NodeInfo::default() }, String::new())).unwrap();
     }
 
-    fn report(&mut self, node_info: NodeInfo) -> Result<MetaReply, PlacementError> {
+    fn report(&mut self, node_info: NodeInfo) -> Result<MetaResponse, PlacementError> {
         let leader = |shard: &Descriptor| {
             shard.replicas.iter().map(|place| place.node.0).find(|node| !self.silent.contains(node))
         };
@@ -161,7 +161,7 @@ impl TestCluster {
 
     fn stuck(&mut self) -> Vec<StuckOrder> {
         match self.placement_driver.answer(self.now, &MetaRequest::Stuck, &mut self.registry) {
-            Ok(MetaReply::Stuck(orders)) => orders,
+            Ok(MetaResponse::Stuck(orders)) => orders,
             other => panic!("{other:?}"),
         }
     }
@@ -225,7 +225,7 @@ impl TestCluster {
             }
         }
         match self.placement_driver.answer(self.now, &MetaRequest::Status, &mut self.registry) {
-            Ok(MetaReply::Status(status)) => status,
+            Ok(MetaResponse::Status(status)) => status,
             other => panic!("{other:?}"),
         }
     }
@@ -414,7 +414,7 @@ fn balance_after_split_starts_with_first_automatic_split() {
         MetaRequest::SplitAt(Some(cluster.registry.version), vec![b"b".to_vec(), b"c".to_vec()]);
     assert_eq!(
         cluster.placement_driver.answer(cluster.now, &manual_split, &mut cluster.registry),
-        Ok(MetaReply::NotYet)
+        Ok(MetaResponse::NotYet)
     );
     assert_eq!(replicas(&cluster.run(30)), [3, 0, 0, 0]);
     cluster.proposed_split_key = Some(b"d".to_vec());
@@ -428,12 +428,12 @@ fn no_op_change_still_invalidates_delayed_older_changes() {
     let mut request_change = |seen, change| {
         cluster.placement_driver.answer(0, &MetaRequest::ChangeAt(seen, change), &mut cluster.registry)
     };
-    assert_eq!(request_change(None, Change::Admit(2)).ok(), seen.map(MetaReply::Version));
-    assert_matches!(request_change(seen, Change::Admit(2)), Ok(MetaReply::Changed(_)));
-    assert_matches!(request_change(seen, Change::Drain(2)), Ok(MetaReply::Version(_)));
+    assert_eq!(request_change(None, Change::Admit(2)).ok(), seen.map(MetaResponse::Version));
+    assert_matches!(request_change(seen, Change::Admit(2)), Ok(MetaResponse::Changed(_)));
+    assert_matches!(request_change(seen, Change::Drain(2)), Ok(MetaResponse::Version(_)));
     assert_matches!(
         request_change(seen, Change::Admit(2)),
-        Ok(MetaReply::Changed(_)),
+        Ok(MetaResponse::Changed(_)),
         "a duplicate succeeds, because its change is in effect"
     );
     assert_eq!(cluster.registry.nodes[1].state, MemberState::Active);

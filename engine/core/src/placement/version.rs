@@ -21,7 +21,6 @@
 //! Invariant: a node's copy of the registry may be stale, so the node may underestimate the version, but never
 //! overestimates it. Readers must therefore accept every format, whatever they think the version is.
 
-use super::registry::Registry;
 use floe_shard::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -113,41 +112,5 @@ pub(super) fn check_accepts_release(
         Err(VersionError::TooOld { version, release })
     } else {
         Err(VersionError::UpgradeNotRolling(release))
-    }
-}
-
-impl Registry {
-    /// The cluster's version.
-    pub fn cluster_version(&self) -> ClusterVersion {
-        self.cluster_version
-    }
-
-    /// Returns the registry with the newest version, if its own is one that this build does not serve.
-    pub(crate) fn upgraded(&self) -> Option<Self> {
-        (self.cluster_version < ClusterVersion::PREVIOUS)
-            .then(|| Self { cluster_version: ClusterVersion::NEWEST, ..self.clone() })
-    }
-
-    /// Whether the cluster is a single node without an address, which no operator's command can reach.
-    pub(super) fn is_embedded(&self) -> bool {
-        matches!(&self.nodes[..], [only] if only.node_info.address.is_empty())
-    }
-
-    /// See [`Change::FinishUpgrade`](super::Change). The release of a node that is down counts as unknown, because
-    /// it may be in the middle of a rollback.
-    pub(super) fn finish_upgrade(
-        &mut self,
-        releases: &Releases,
-        is_up: impl Fn(u64) -> bool,
-    ) -> Result<(), VersionError> {
-        let unready =
-            releases.iter().find(|(node, release)| **release < ClusterVersion::NEWEST || !is_up(node.0));
-        if self.cluster_version < ClusterVersion::NEWEST
-            && let Some((node, _)) = unready
-        {
-            return Err(VersionError::NodeNotReady(node.0));
-        }
-        self.cluster_version = ClusterVersion::NEWEST;
-        Ok(())
     }
 }

@@ -68,7 +68,7 @@ pub use encode::{Encoder, encode, encode_batch, encode_for_peer};
 pub use floe_wal::COPY_BYTES_MAX;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
 pub use pieces::{PIECE_BYTES, PeerHead, cut, parse_peer_header};
-pub use plain::{PlainAnswer, PlainFrames, PlainRequest, UnlockedGet};
+pub use plain::{PlainFrames, PlainRequest, PlainResponse, UnlockedGet};
 pub use support::{decode_support, encode_support};
 
 use crate::op::Envelope;

@@ -1,13 +1,13 @@
-//! The control plane: all requests to a node other than reads and writes of shards, and their replies.
+//! The control plane: all requests to a node other than reads and writes of shards, and their responses.
 //!
 //! A [`ControlMessage`] is sent in a frame of kind 3, as one rkyv archive. The archived layouts are part of
 //! the protocol.
 //!
 //! A new request needs changes in four files:
 //!
-//! 1. A variant at the end of [`ControlRequest`] and of [`ControlReply`].
-//! 2. An arm in `transport/gateway/control.rs`, which checks who may ask and replies to clients.
-//! 3. An arm in `worker/peers/inbox.rs`, which replies to other nodes' cores.
+//! 1. A variant at the end of [`ControlRequest`] and of [`ControlResponse`].
+//! 2. An arm in `transport/gateway/control.rs`, which checks who may ask and responds to clients.
+//! 3. An arm in `worker/peers/inbox.rs`, which responds to other nodes' cores.
 //! 4. A method in `client/remote/connector.rs`.
 
 pub mod check;
@@ -22,12 +22,12 @@ pub use driver_kind::DriverKind;
 pub use holdings::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use tls::{CertificateInfo, TrustInfo};
 
-use self::check::{CheckReply, CheckStep};
+use self::check::{CheckResponse, CheckStep};
 use self::listing::{Listing, Lookup};
 use crate::boot_record::BootstrapStage;
 use crate::error::ClusterError;
-use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
-use crate::placement::{MetaReply, MetaRequest};
+use crate::placement::recovery::{Losses, RecoveryRequest, RecoveryResponse};
+use crate::placement::{MetaRequest, MetaResponse};
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
 use crate::protocol::transaction::TransactionMessage;
@@ -81,10 +81,10 @@ pub enum ControlRequest {
     },
 }
 
-/// The reply to the [`ControlRequest`] of the same name.
+/// The response to the [`ControlRequest`] of the same name.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control replies are rare")]
-pub enum ControlReply {
+pub enum ControlResponse {
     /// `None` if the node has no notice.
     Notice(Option<Notice>),
     /// `None` if the node does not use TLS.
@@ -93,16 +93,16 @@ pub enum ControlReply {
     Driver(DriverKind),
     /// The settings after the change, or the reason why it was rejected.
     Tune(Result<Vec<SettingStatus>, String>),
-    /// The reply of the placement driver, or of the node itself.
-    Meta(MetaReply),
+    /// The response of the placement driver, or of the node itself.
+    Meta(MetaResponse),
     /// The node's stage, and a checksum of its bootstrap settings.
     Bootstrap(BootstrapStage, Option<u64>),
     /// The total number of descriptors that the sender has now been given, and the new ones in encoded form.
     Ranges(u64, Vec<Vec<u8>>),
     /// The locked keys, or only some of them if there are many.
     LockedKeys(Vec<LockedKey>),
-    /// The survivor's reply.
-    Recover(RecoveryReply),
+    /// The survivor's response.
+    Recover(RecoveryResponse),
     /// Each absent member, and how long it has been disconnected.
     Absent(Vec<(u64, std::time::Duration)>),
     /// `None` if the node holds no checkpoints.
@@ -110,7 +110,7 @@ pub enum ControlReply {
     /// The later of the two lists. If the sender is not trusted to change the list, the node returns its own.
     Losses(Box<Losses>),
     /// The node's progress in the check.
-    Check(CheckReply),
+    Check(CheckResponse),
     /// The node's progress in the compaction.
     Compact(CompactionProgress),
     /// The keys, most contended first.
@@ -145,21 +145,21 @@ pub enum ControlMessage {
     Request {
         /// The sender's id for the request.
         id: u64,
-        /// How long the sender will wait for the reply.
+        /// How long the sender will wait for the response.
         remaining_ns: Nanos,
         /// The request itself.
         request: ControlRequest,
     },
     /// The result of the request with this id.
-    Reply(u64, Result<ControlReply, ControlError>),
+    Response(u64, Result<ControlResponse, ControlError>),
     /// A client's lookup of members, ranges, leaders or status. Every certificate is allowed to send it.
     Lookup(Lookup),
-    /// A node's reply to a lookup.
+    /// A node's response to a lookup.
     Listing(Listing),
     /// The sender is shutting down. It has answered every request that it accepted, so all other requests,
     /// including any still in transit, count as rejected.
     Farewell,
-    /// Requests and replies of transactions and snapshots.
+    /// Requests and responses of transactions and snapshots.
     Transactions(Vec<TransactionMessage>),
     /// Between cores: a message about the repair of a corrupt replica.
     Repair(floe_shard::RepairMessage),

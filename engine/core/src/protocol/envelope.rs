@@ -7,16 +7,16 @@
 //! |---|---|---|
 //! | `Shard` | batch | a row (`codec/wire.rs`) |
 //! | `Coordination` | control, shared by many | a `TransactionMessage` (`transaction.rs`) |
-//! | `Meta` | control | a `ControlRequest` or a `ControlReply` |
+//! | `Meta` | control | a `ControlRequest` or a `ControlResponse` |
 
 use super::codec::Encoder;
-use super::control::{ControlMessage, ControlReply, ControlRequest};
+use super::control::{ControlMessage, ControlRequest, ControlResponse};
 use super::transaction::TransactionMessage;
-use crate::op::{Envelope, Op, OpClass, Reply};
+use crate::op::{Envelope, Op, OpClass, Response};
 use bytes::Bytes;
 use floe_os::environment::len_limit;
 use floe_os::throttled;
-use floe_shard::Refusal;
+use floe_shard::Rejection;
 
 /// No more envelopes are added to a control frame once it has this size.
 const FRAME_BYTES: usize = 1 << 20;
@@ -28,10 +28,10 @@ impl Envelope {
     fn size(&self) -> usize {
         match self {
             Self::Request { op, .. } => op.size(),
-            Self::Response { reply: Reply::Refused(Refusal::WrongEpoch { descriptor }), .. } => {
+            Self::Response { response: Response::Rejected(Rejection::WrongEpoch { descriptor }), .. } => {
                 ENVELOPE_BYTES + descriptor.range.start.len() + descriptor.range.end.len()
             }
-            Self::Response { reply, .. } => ENVELOPE_BYTES + reply.row_bytes(),
+            Self::Response { response, .. } => ENVELOPE_BYTES + response.row_bytes(),
         }
     }
 
@@ -63,8 +63,9 @@ impl Envelope {
                     let request = ControlRequest::Meta((*request).clone());
                     messages.push(ControlMessage::Request { id, remaining_ns, request });
                 }
-                Self::Response { id, class: OpClass::Meta, reply } => {
-                    messages.push(ControlMessage::Reply(id, reply.into_meta().map(ControlReply::Meta)));
+                Self::Response { id, class: OpClass::Meta, response } => {
+                    messages
+                        .push(ControlMessage::Response(id, response.into_meta().map(ControlResponse::Meta)));
                 }
                 envelope => {
                     group_bytes += envelope.size();
@@ -101,15 +102,15 @@ mod tests {
         }
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Transactions(mut messages) => messages.remove(0).into(),
-            ControlMessage::Reply(id, Err(error)) => {
-                Envelope::Response { id, class: OpClass::Meta, reply: MetaResult::Err(error).into() }
+            ControlMessage::Response(id, Err(error)) => {
+                Envelope::Response { id, class: OpClass::Meta, response: MetaResult::Err(error).into() }
             }
             other => panic!("{other:?}"),
         }
     }
 
-    fn response(class: OpClass, reply: Reply) -> Envelope {
-        Envelope::Response { id: 1, class, reply }
+    fn response(class: OpClass, response: Response) -> Envelope {
+        Envelope::Response { id: 1, class, response }
     }
 
     fn request(op: Op) -> Envelope {
@@ -137,25 +138,26 @@ mod tests {
     fn ask_another_is_sent_as_no_such_shard() {
         let shard = ShardId::META;
         for class in [OpClass::Shard, OpClass::Coordination, OpClass::Meta] {
-            let arrived = deliver(response(class, Reply::Refused(Refusal::AskAnother { shard })));
-            assert_eq!(arrived, response(class, Reply::Refused(Refusal::NoSuchShard { shard })));
+            let arrived = deliver(response(class, Response::Rejected(Rejection::AskAnother { shard })));
+            assert_eq!(arrived, response(class, Response::Rejected(Rejection::NoSuchShard { shard })));
         }
     }
 
     #[test]
     fn version_and_busy_merge_arrive_in_both_kinds_of_frame() {
         for class in [OpClass::Shard, OpClass::Coordination] {
-            let written = response(class, Reply::Written { version: 7 });
+            let written = response(class, Response::Written { version: 7 });
             assert_eq!(deliver(written.clone()), written);
-            let merging = response(class, Reply::Refused(Refusal::Merging));
-            assert_eq!(deliver(merging), response(class, Reply::busy(BusyReason::MemberChange)));
+            let merging = response(class, Response::Rejected(Rejection::Merging));
+            assert_eq!(deliver(merging), response(class, Response::busy(BusyReason::MemberChange)));
         }
     }
 
     #[test]
     fn rejection_without_an_encoding_arrives_as_a_sentence() {
-        let sent = response(OpClass::Coordination, Reply::Refused(Refusal::NotAMember { node: NodeId(3) }));
-        let arrived = Reply::bad_command("node 3 has no replica of the shard".into());
+        let sent =
+            response(OpClass::Coordination, Response::Rejected(Rejection::NotAMember { node: NodeId(3) }));
+        let arrived = Response::bad_command("node 3 has no replica of the shard".into());
         assert_eq!(deliver(sent), response(OpClass::Coordination, arrived));
     }
 
@@ -165,6 +167,6 @@ mod tests {
         let query =
             Op::Query { route, key: "k".into(), payload: "p".into(), consistency: Consistency::ANY_AGE };
         assert_eq!(deliver(request(query.clone())), request(query.clone()));
-        assert!(!query.accepts(&Reply::Done) && !query.accepts(&Reply::Value(None)));
+        assert!(!query.accepts(&Response::Done) && !query.accepts(&Response::Value(None)));
     }
 }

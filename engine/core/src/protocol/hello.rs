@@ -3,9 +3,9 @@
 //! ```text
 //! dialer                           acceptor
 //! hello, offering a postscript ->
-//!                               <- reply with code 65535: send the postscript
+//!                               <- response with code 65535: send the postscript
 //! postscript ->                    checks the cluster, the target and the dialer's directory
-//!                               <- reply with the acceptor's hello, or a refusal
+//!                               <- response with the acceptor's hello, or a rejection
 //! checks the acceptor
 //! final verdict ->
 //! ```
@@ -13,7 +13,7 @@
 //! The messages have fixed sizes. Their layouts never change, so that every release can read why it was rejected:
 //!
 //! ```text
-//! hello, 80 bytes, little-endian        reply and final verdict, 256 bytes
+//! hello, 80 bytes, little-endian        response and final verdict, 256 bytes
 //!  0  magic "FLOEHELO"     8             0  magic "FLOEREPL"              8
 //!  8  protocol min, max    2 + 2         8  code, 0 = accepted            2
 //! 12  core, cores          2 + 2        10  length of the text            2
@@ -32,7 +32,7 @@
 //! # Clients
 //!
 //! A *client* (kind 1) may connect to any node, and its connection stays with that node's gateway. Its node id,
-//! directory id and boot epoch are all 0. It may also send 0 as the cluster, and learn the cluster from the reply.
+//! directory id and boot epoch are all 0. It may also send 0 as the cluster, and learn the cluster from the response.
 //! `for rows` is 1 if the client connects in order to read and write rows. It is 0 for administrative commands.
 //!
 //! # The postscript
@@ -40,8 +40,8 @@
 //! An address does not prove who is listening there. So the dialer names the node that it wants
 //! to reach, and both ends state their *origin*, the random identity of their cluster ([`ClusterState::origin`]).
 //! The hello has no room left, so these fields are in a separate *postscript*, which a core offers by
-//! setting byte 19. The acceptor requests it with a reply of code 65535, and checks it before anything else. A
-//! client finds the origin in the reply.
+//! setting byte 19. The acceptor requests it with a response of code 65535, and checks it before anything else. A
+//! client finds the origin in the response.
 //!
 //! [`ClusterState::origin`]: crate::placement::ClusterState::origin
 //!
@@ -51,9 +51,9 @@
 //! random number that identifies its own latest start, and the number of the other end's latest start that it
 //! knows. Both compare what they receive with what they have recorded (`incarnations.rs`).
 //!
-//! If both nodes send a start number, the dialer gives a *final verdict*: a reply in the
+//! If both nodes send a start number, the dialer gives a *final verdict*: a response in the
 //! same format as the acceptor's. A connection therefore counts only once both ends have agreed, and the reason for
-//! a refusal appears in the logs of both, whichever end refused.
+//! a rejection appears in the logs of both, whichever end refused.
 
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
@@ -62,20 +62,20 @@ use floe_shard::NodeId;
 
 /// The size of a hello.
 pub const HELLO_LEN: usize = 80;
-/// The size of a reply to a hello.
-pub const REPLY_LEN: usize = 256;
+/// The size of a response to a hello.
+pub const RESPONSE_LEN: usize = 256;
 /// A hello that claims more cores than this is rejected, because other nodes would connect to each of them.
 const CORES_MAX: u16 = 1024;
 const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
-const REPLY_MAGIC: [u8; 8] = *b"FLOEREPL";
+const RESPONSE_MAGIC: [u8; 8] = *b"FLOEREPL";
 const POSTSCRIPT_MAGIC: [u8; 8] = *b"FLOEPOST";
 const POSTSCRIPT_LEN: usize = 36;
 const CODE_SEND_POSTSCRIPT: u16 = u16::MAX;
-const REPLY_HELLO_AT: usize = 12;
-const TEXT_AT: usize = REPLY_HELLO_AT + HELLO_LEN;
+const RESPONSE_HELLO_AT: usize = 12;
+const TEXT_AT: usize = RESPONSE_HELLO_AT + HELLO_LEN;
 const TEXT_LEN: usize = 160;
 
-const _: () = assert!(TEXT_AT + TEXT_LEN + 4 == REPLY_LEN, "the reply must match the diagram above");
+const _: () = assert!(TEXT_AT + TEXT_LEN + 4 == RESPONSE_LEN, "the reply must match the diagram above");
 
 /// Whether a core or a client sends a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,18 +119,18 @@ pub struct Hello {
     /// Whether the sender is a core that will send a postscript on request.
     pub has_postscript: bool,
     /// The identity of the sender's cluster, or 0 if it sends none. It is carried in the postscript or in the
-    /// reply.
+    /// response.
     pub origin: u128,
     /// The node that the sender wants to reach, or 0 if it names none. It is carried in the postscript.
     pub target: NodeId,
-    /// When the last recovery known to the sender began, or 0 if it names none. It is carried in the reply.
+    /// When the last recovery known to the sender began, or 0 if it names none. It is carried in the response.
     pub recovered_at: u64,
 }
 
 /// Why a hello was rejected. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-pub enum RefusalCode {
+pub enum RejectionCode {
     /// The nodes belong to different clusters.
     WrongCluster = 1,
     /// No protocol version in common.
@@ -154,7 +154,7 @@ pub enum RefusalCode {
     OtherStore = 10,
     /// The sender's node runs on an older copy of its directory.
     OlderCopy = 11,
-    /// The node that sends the refusal runs on an older copy of its own directory.
+    /// The node that sends the rejection runs on an older copy of its own directory.
     OwnOlderCopy = 12,
     /// Another node or core was expected at the other end.
     WrongTarget = 13,
@@ -162,7 +162,7 @@ pub enum RefusalCode {
     Tls = 14,
 }
 
-impl RefusalCode {
+impl RejectionCode {
     fn from_u16(code: u16) -> Option<Self> {
         Some(match code {
             1 => Self::WrongCluster,
@@ -184,23 +184,23 @@ impl RefusalCode {
     }
 }
 
-/// The reply to a hello.
+/// The response to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HelloReply {
+pub enum HelloResponse {
     /// The connection is accepted, and frames may follow. The hello is that of the replying node.
     Accepted(Hello),
-    /// Requests the postscript that the hello has offered. Another reply follows after that.
+    /// Requests the postscript that the hello has offered. Another response follows after that.
     SendPostscript,
     /// The connection is rejected, and will be closed.
     Refused {
         /// The reason.
-        code: RefusalCode,
+        code: RejectionCode,
         /// A description of the reason. At most 160 bytes of it are sent.
         text: String,
     },
 }
 
-/// Why received bytes are not a valid hello or reply.
+/// Why received bytes are not a valid hello or response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// The bytes belong to another protocol.
@@ -280,12 +280,12 @@ impl Hello {
                 "{} of cluster {:032x} reached {} of another cluster, {:032x}: check the address",
                 self.node, self.origin, own.node, own.origin
             );
-            return Err((RefusalCode::WrongCluster, text));
+            return Err((RejectionCode::WrongCluster, text));
         }
         let names_target = self.target != NodeId(0);
         if names_target && self.target != own.node {
             let text = format!("{} responds at this address instead of {}", own.node, self.target);
-            return Err((RefusalCode::WrongTarget, text));
+            return Err((RejectionCode::WrongTarget, text));
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Hello {
         Ok(Self { origin, target: NodeId(target), ..self })
     }
 
-    /// Whether the dialer ends the handshake with a reply of its own.
+    /// Whether the dialer ends the handshake with a response of its own.
     pub fn sends_final_verdict(&self, other: &Self) -> bool {
         self.start != 0 && other.start != 0
     }
@@ -417,13 +417,13 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     out
 }
 
-impl HelloReply {
-    /// Encodes the reply. A text that is too long is truncated.
-    pub fn encode(&self) -> [u8; REPLY_LEN] {
-        let mut out = [0; REPLY_LEN];
+impl HelloResponse {
+    /// Encodes the response. A text that is too long is truncated.
+    pub fn encode(&self) -> [u8; RESPONSE_LEN] {
+        let mut out = [0; RESPONSE_LEN];
         match self {
             Self::Accepted(hello) => {
-                out[REPLY_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
+                out[RESPONSE_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
                 out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
                 out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
             }
@@ -435,26 +435,26 @@ impl HelloReply {
                 out[TEXT_AT..TEXT_AT + text.len()].copy_from_slice(text);
             }
         }
-        seal(REPLY_MAGIC, out)
+        seal(RESPONSE_MAGIC, out)
     }
 
-    /// Parses a reply.
+    /// Parses a response.
     ///
     /// # Errors
-    /// The bytes are not a valid reply.
-    pub fn parse(bytes: &[u8; REPLY_LEN]) -> Result<Self, HelloError> {
-        check_seal(REPLY_MAGIC, bytes)?;
+    /// The bytes are not a valid response.
+    pub fn parse(bytes: &[u8; RESPONSE_LEN]) -> Result<Self, HelloError> {
+        check_seal(RESPONSE_MAGIC, bytes)?;
         let code = u16::from_le_bytes(field(bytes, 8));
         if code == 0 {
             let origin = u128::from_le_bytes(field(bytes, TEXT_AT));
             let recovered_at = u64::from_le_bytes(field(bytes, TEXT_AT + 16));
-            let hello = Hello::parse(&field(bytes, REPLY_HELLO_AT))?;
+            let hello = Hello::parse(&field(bytes, RESPONSE_HELLO_AT))?;
             return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
         }
         if code == CODE_SEND_POSTSCRIPT {
             return Ok(Self::SendPostscript);
         }
-        let code = RefusalCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;
+        let code = RejectionCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;
         let len = usize::from(u16::from_le_bytes(field(bytes, 10)));
         let text = bytes[TEXT_AT..TEXT_AT + TEXT_LEN].get(..len);
         let text = text.ok_or(HelloError::Field("text length"))?;

@@ -42,7 +42,7 @@
 
 use crate::placement::{MemberState, NodeRecord};
 use crate::protocol::codec::{checksum, is_sealed};
-use crate::protocol::hello::{Hello, RefusalCode};
+use crate::protocol::hello::{Hello, RejectionCode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use floe_raft::if_planted;
 use floe_shard::NodeId;
@@ -92,8 +92,8 @@ pub enum IncarnationsError {
     Length { peers: usize, starts: usize, bytes: usize },
 }
 
-/// Why a connection is rejected. The text has at most 160 bytes, so that it fits into a reply.
-pub type HelloRejection = (RefusalCode, String);
+/// Why a connection is rejected. The text has at most 160 bytes, so that it fits into a response.
+pub type HelloRejection = (RejectionCode, String);
 
 impl PeerIncarnations {
     /// Records the number of this node's current start. It **must** be durable before any hello contains it.
@@ -140,7 +140,7 @@ impl PeerIncarnations {
         };
         if let Some(owner) = owner {
             let text = format!("store {store:032x} belongs to {owner}: was a data directory copied?");
-            return Err((RefusalCode::DuplicateStore, text));
+            return Err((RejectionCode::DuplicateStore, text));
         }
 
         let Some(before) = self.peers.get(&node) else { return Ok(()) };
@@ -150,7 +150,7 @@ impl PeerIncarnations {
         if_planted!(Bug::OlderCopyTaken => return Ok(()));
         let is_other_start = before.start != 0 && peer.start != 0 && before.start != peer.start;
         if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_other_start) {
-            return Err(older_copy(RefusalCode::OlderCopy, node));
+            return Err(older_copy(RejectionCode::OlderCopy, node));
         }
 
         // Finally check this node itself: the peer must not know of a start that this directory has never seen.
@@ -210,7 +210,7 @@ impl PeerIncarnations {
             "an earlier release marked {own} as an older copy, perhaps only due to its address. Start it with \
              `--recheck` while the other nodes are up"
         );
-        (RefusalCode::OwnOlderCopy, text)
+        (RejectionCode::OwnOlderCopy, text)
     }
 
     /// Whether this node is known to run on an older copy of its directory.
@@ -288,13 +288,13 @@ pub fn check_against_registry(record: &NodeRecord, peer: &Hello) -> Result<(), H
     let Hello { node, store_uuid, boot_epoch, .. } = *peer;
     if record.state == MemberState::Gone {
         let text = format!("{node} was drained, or given up as lost. To rejoin, it needs an empty directory");
-        return Err((RefusalCode::UnknownNode, text));
+        return Err((RejectionCode::UnknownNode, text));
     }
     if record.has_other_store(store_uuid) {
         return Err(other_directory_rejection(node));
     }
     if record.has_later_boot_epoch(store_uuid, boot_epoch) {
-        return Err(older_copy(RefusalCode::OlderCopy, node));
+        return Err(older_copy(RejectionCode::OlderCopy, node));
     }
     Ok(())
 }
@@ -305,14 +305,14 @@ fn other_directory_rejection(node: NodeId) -> HelloRejection {
         "{node} has a different data directory and forgot its votes. Restore the old one; if it is lost, run \
          `floe evict {number}`, then `floe admit {number}`"
     );
-    (RefusalCode::OtherStore, text)
+    (RejectionCode::OtherStore, text)
 }
 
 fn own_copy_rejection(own: NodeId) -> HelloRejection {
-    older_copy(RefusalCode::OwnOlderCopy, own)
+    older_copy(RejectionCode::OwnOlderCopy, own)
 }
 
-fn older_copy(code: RefusalCode, node: NodeId) -> HelloRejection {
+fn older_copy(code: RejectionCode, node: NodeId) -> HelloRejection {
     let number = node.0;
     let text = format!(
         "{node} runs on an older copy of its directory and forgot votes. Run `floe evict {number}`, empty its \
@@ -368,8 +368,8 @@ mod tests {
         for (verdict, (judge, judged)) in verdicts.into_iter().zip([(one.id, other.id), (other.id, one.id)]) {
             match verdict {
                 Ok(()) => {}
-                Err((RefusalCode::OwnOlderCopy, _)) => return Some(judge),
-                Err((RefusalCode::OlderCopy, _)) => return Some(judged),
+                Err((RejectionCode::OwnOlderCopy, _)) => return Some(judge),
+                Err((RejectionCode::OlderCopy, _)) => return Some(judged),
                 Err(other) => panic!("{other:?}"),
             }
         }

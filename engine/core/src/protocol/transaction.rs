@@ -1,17 +1,19 @@
-//! The wire form of the ops in `OpClass::Coordination` and of their replies. Many of these messages share one control
+//! The wire form of the ops in `OpClass::Coordination` and of their responses. Many of these messages share one control
 //! frame. The archived layouts are part of the protocol.
 //!
 //! `Prepare` and `Commit` have no message here. They are commands, and are sent as ordinary writes unless they have
 //! a ticket.
 
 use crate::error::explain;
-use crate::op::{Envelope, HeldView, HolderRequest, NODE_STOPPED, Op, OpClass, QueueEntry, Reply, Transact};
+use crate::op::{
+    Envelope, HeldView, HolderRequest, NODE_STOPPED, Op, OpClass, QueueEntry, Response, Transact,
+};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
 use floe_shard::{
-    BusyReason, Descriptor, LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId, UnknownReason,
+    BusyReason, Descriptor, LeaderRequest, LeaderResponse, NodeId, Rejection, Route, ShardId, UnknownReason,
 };
 use rkyv::with::Unshare;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -37,15 +39,15 @@ pub enum TransactionRequest {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct QueuedTransact(#[rkyv(with = Unshare)] pub Arc<Transact>, pub QueueEntry);
 
-/// The reply to a successful [`TransactionRequest`].
+/// The response to a successful [`TransactionRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum TransactionReply {
+pub enum TransactionResponse {
     /// Committed, applied, or released.
     Done,
     /// The condition at this position does not hold.
     ConditionFailed(u32),
-    Leader(LeaderReply),
-    /// The reply to a `Resume`, if the shard's writes stayed paused throughout.
+    Leader(LeaderResponse),
+    /// The response to a `Resume`, if the shard's writes stayed paused throughout.
     View(HeldView),
     /// A snapshot's id, and its views in order of their keys or the address of their list.
     Snapshot(u128, Vec<HeldView>),
@@ -53,7 +55,7 @@ pub enum TransactionReply {
     Checkpoints(Vec<(u64, bool)>),
 }
 
-/// Why a request failed. Most variants correspond to the [`Refusal`] of the same name. The request can have had an
+/// Why a request failed. Most variants correspond to the [`Rejection`] of the same name. The request can have had an
 /// effect only in the case of `Unknown`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
@@ -75,13 +77,13 @@ pub enum Failure {
 }
 
 /// The result of a [`TransactionRequest`].
-pub type TransactionResult = Result<TransactionReply, Failure>;
+pub type TransactionResult = Result<TransactionResponse, Failure>;
 
 /// A request with the sender's id for it and the time until its deadline, or the result of a request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionMessage {
     Request(u64, Nanos, TransactionRequest),
-    Reply(u64, TransactionResult),
+    Response(u64, TransactionResult),
 }
 
 impl From<TransactionRequest> for Op {
@@ -100,83 +102,83 @@ impl From<TransactionRequest> for Op {
     }
 }
 
-fn result_of(reply: Reply) -> TransactionResult {
-    match reply {
-        Reply::Written { version } => Ok(TransactionReply::Leader(LeaderReply::Written(version))),
-        Reply::Done => Ok(TransactionReply::Done),
-        Reply::ConditionFailed { condition } => Ok(TransactionReply::ConditionFailed(condition)),
-        Reply::Leader(reply) => Ok(TransactionReply::Leader(*reply)),
-        Reply::View(view) => Ok(TransactionReply::View(*view)),
-        Reply::Snapshot(snapshot) => Ok(TransactionReply::Snapshot(snapshot.0, snapshot.1)),
-        Reply::Checkpoints(all) => Ok(TransactionReply::Checkpoints(all)),
-        Reply::Refused(refusal) => Err(refusal.into()),
-        Reply::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
-        Reply::Value(_) | Reply::Rows { .. } | Reply::Meta(_) => result_of(Reply::MISMATCHED),
+fn result_of(response: Response) -> TransactionResult {
+    match response {
+        Response::Written { version } => Ok(TransactionResponse::Leader(LeaderResponse::Written(version))),
+        Response::Done => Ok(TransactionResponse::Done),
+        Response::ConditionFailed { condition } => Ok(TransactionResponse::ConditionFailed(condition)),
+        Response::Leader(response) => Ok(TransactionResponse::Leader(*response)),
+        Response::View(view) => Ok(TransactionResponse::View(*view)),
+        Response::Snapshot(snapshot) => Ok(TransactionResponse::Snapshot(snapshot.0, snapshot.1)),
+        Response::Checkpoints(all) => Ok(TransactionResponse::Checkpoints(all)),
+        Response::Rejected(rejection) => Err(rejection.into()),
+        Response::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
+        Response::Value(_) | Response::Rows { .. } | Response::Meta(_) => result_of(Response::MISMATCHED),
     }
 }
 
-impl From<TransactionResult> for Reply {
+impl From<TransactionResult> for Response {
     fn from(result: TransactionResult) -> Self {
         match result {
-            Ok(TransactionReply::Done) => Self::Done,
-            Ok(TransactionReply::ConditionFailed(condition)) => Self::ConditionFailed { condition },
-            Ok(TransactionReply::Leader(LeaderReply::Written(version))) => Self::Written { version },
-            Ok(TransactionReply::Leader(reply)) => Self::Leader(reply.into()),
-            Ok(TransactionReply::View(view)) => Self::View(view.into()),
-            Ok(TransactionReply::Snapshot(id, views)) => Self::Snapshot((id, views).into()),
-            Ok(TransactionReply::Checkpoints(all)) => Self::Checkpoints(all),
-            Err(failure) => failure.into_reply(),
+            Ok(TransactionResponse::Done) => Self::Done,
+            Ok(TransactionResponse::ConditionFailed(condition)) => Self::ConditionFailed { condition },
+            Ok(TransactionResponse::Leader(LeaderResponse::Written(version))) => Self::Written { version },
+            Ok(TransactionResponse::Leader(response)) => Self::Leader(response.into()),
+            Ok(TransactionResponse::View(view)) => Self::View(view.into()),
+            Ok(TransactionResponse::Snapshot(id, views)) => Self::Snapshot((id, views).into()),
+            Ok(TransactionResponse::Checkpoints(all)) => Self::Checkpoints(all),
+            Err(failure) => failure.into_response(),
         }
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Busy(reason) => Self::Busy(reason as u8),
-            Refusal::Merging => Self::Busy(BusyReason::MemberChange as u8),
-            Refusal::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
-            Refusal::Overwritten => Self::NotLeader(None),
-            Refusal::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),
-            Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => Self::NoSuchShard(shard.0),
-            Refusal::Locked { .. } => Self::Locked,
-            Refusal::Aborted => Self::Aborted,
-            Refusal::Forgotten { horizon } => Self::Forgotten(horizon),
-            Refusal::DeadlinePassed => Self::DeadlinePassed,
-            Refusal::Unavailable { reason } => Self::Unavailable(reason),
-            Refusal::Denied { reason } => Self::Denied(reason),
-            Refusal::BadCommand { reason } => Self::Refused(reason),
-            Refusal::Stopped => Self::Unavailable(NODE_STOPPED.into()),
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Busy(reason) => Self::Busy(reason as u8),
+            Rejection::Merging => Self::Busy(BusyReason::MemberChange as u8),
+            Rejection::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
+            Rejection::Overwritten => Self::NotLeader(None),
+            Rejection::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),
+            Rejection::NoSuchShard { shard } | Rejection::AskAnother { shard } => Self::NoSuchShard(shard.0),
+            Rejection::Locked { .. } => Self::Locked,
+            Rejection::Aborted => Self::Aborted,
+            Rejection::Forgotten { horizon } => Self::Forgotten(horizon),
+            Rejection::DeadlinePassed => Self::DeadlinePassed,
+            Rejection::Unavailable { reason } => Self::Unavailable(reason),
+            Rejection::Denied { reason } => Self::Denied(reason),
+            Rejection::BadCommand { reason } => Self::Refused(reason),
+            Rejection::Stopped => Self::Unavailable(NODE_STOPPED.into()),
             // No op of this class is rejected for these reasons.
-            Refusal::OutOfRange { .. }
-            | Refusal::NotAMember { .. }
-            | Refusal::TooStale { .. }
-            | Refusal::ViewGone
-            | Refusal::BadChange { .. }
-            | Refusal::SpansShards { .. } => Self::Refused(explain(&refusal)),
+            Rejection::OutOfRange { .. }
+            | Rejection::NotAMember { .. }
+            | Rejection::TooStale { .. }
+            | Rejection::ViewGone
+            | Rejection::BadChange { .. }
+            | Rejection::SpansShards { .. } => Self::Refused(explain(&rejection)),
         }
     }
 }
 
 impl Failure {
-    fn into_reply(self) -> Reply {
-        Reply::Refused(match self {
-            Self::Busy(reason) => Refusal::Busy(busy_reason(reason).unwrap_or(BusyReason::Requests)),
-            Self::NotLeader(leader) => Refusal::NotLeader { leader: leader.map(NodeId) },
+    fn into_response(self) -> Response {
+        Response::Rejected(match self {
+            Self::Busy(reason) => Rejection::Busy(busy_reason(reason).unwrap_or(BusyReason::Requests)),
+            Self::NotLeader(leader) => Rejection::NotLeader { leader: leader.map(NodeId) },
             Self::WrongEpoch(descriptor) => match Descriptor::decode(&descriptor) {
-                Ok(descriptor) => Refusal::WrongEpoch { descriptor: Box::new(descriptor) },
-                Err(_) => return Reply::Unknown(UnknownReason::BadAnswer),
+                Ok(descriptor) => Rejection::WrongEpoch { descriptor: Box::new(descriptor) },
+                Err(_) => return Response::Unknown(UnknownReason::BadAnswer),
             },
-            Self::NoSuchShard(shard) => Refusal::NoSuchShard { shard: ShardId(shard) },
-            Self::Locked => Refusal::Locked { leader: None },
-            Self::Aborted => Refusal::Aborted,
-            Self::Forgotten(horizon) => Refusal::Forgotten { horizon },
-            Self::DeadlinePassed => Refusal::DeadlinePassed,
-            Self::Unavailable(reason) | Self::Retired(reason) => Refusal::Unavailable { reason },
-            Self::Denied(reason) => Refusal::Denied { reason },
-            Self::Refused(reason) => Refusal::BadCommand { reason },
+            Self::NoSuchShard(shard) => Rejection::NoSuchShard { shard: ShardId(shard) },
+            Self::Locked => Rejection::Locked { leader: None },
+            Self::Aborted => Rejection::Aborted,
+            Self::Forgotten(horizon) => Rejection::Forgotten { horizon },
+            Self::DeadlinePassed => Rejection::DeadlinePassed,
+            Self::Unavailable(reason) | Self::Retired(reason) => Rejection::Unavailable { reason },
+            Self::Denied(reason) => Rejection::Denied { reason },
+            Self::Refused(reason) => Rejection::BadCommand { reason },
             Self::Unknown(reason) => {
-                return Reply::Unknown(unknown_reason(reason).unwrap_or(UnknownReason::BadAnswer));
+                return Response::Unknown(unknown_reason(reason).unwrap_or(UnknownReason::BadAnswer));
             }
         })
     }
@@ -187,7 +189,7 @@ impl TransactionMessage {
     pub(super) fn of(envelope: Envelope) -> Self {
         let (id, remaining_ns, op) = match envelope {
             Envelope::Request { id, remaining_ns, op } => (id, remaining_ns, op),
-            Envelope::Response { id, reply, .. } => return Self::Reply(id, result_of(reply)),
+            Envelope::Response { id, response, .. } => return Self::Response(id, result_of(response)),
         };
         let request = match op {
             Op::Leader(route, request) => {
@@ -213,8 +215,8 @@ impl From<TransactionMessage> for Envelope {
             TransactionMessage::Request(id, remaining_ns, request) => {
                 Self::Request { id, remaining_ns, op: request.into() }
             }
-            TransactionMessage::Reply(id, result) => {
-                Self::Response { id, class: OpClass::Coordination, reply: result.into() }
+            TransactionMessage::Response(id, result) => {
+                Self::Response { id, class: OpClass::Coordination, response: result.into() }
             }
         }
     }

@@ -3,11 +3,11 @@
 
 use super::routing_table::{Position, RoutingTable};
 use super::slot::Wait;
-use crate::op::{Op, Outcome, Reply};
+use crate::op::{Op, Outcome, Response};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
 use floe_shard::{
-    BusyReason, Descriptor, KeyRange, LeaderRequest, Refusal, Route, StateView, UnknownReason, Versioned,
+    BusyReason, Descriptor, KeyRange, LeaderRequest, Rejection, Route, StateView, UnknownReason, Versioned,
     ViewId,
 };
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +17,7 @@ pub const MS: Nanos = 1_000_000;
 pub const BACKGROUND_TIMEOUT_NS: Nanos = 5_000 * MS;
 /// The rejection of a read whose response does not fit into a node's send queues. They drain quickly, and may be full
 /// of the same call's other responses, so transactions and snapshots repeat the read until their deadline.
-pub const NO_ROOM: Reply = Reply::Refused(Refusal::Busy(BusyReason::Transport));
+pub const NO_ROOM: Response = Response::Rejected(Rejection::Busy(BusyReason::Transport));
 
 /// The environment of async code. A request is sent immediately, without waiting to be polled, and is answered by
 /// its deadline.
@@ -92,10 +92,19 @@ impl dyn Port + '_ {
 
     /// Updates the routing table after a request has missed the leader of the shard at `position`. Any other
     /// failure is returned as an error.
-    pub(crate) fn refresh_route(&self, position: &Position, failure: Reply, deadline: Nanos) -> Outcome<()> {
+    pub(crate) fn refresh_route(
+        &self,
+        position: &Position,
+        failure: Response,
+        deadline: Nanos,
+    ) -> Outcome<()> {
         match failure {
-            Reply::Refused(Refusal::WrongEpoch { descriptor }) => self.routing_table().learn([&*descriptor]),
-            Reply::Refused(Refusal::NoSuchShard { .. }) => drop(self.look_up(position.clone(), deadline)),
+            Response::Rejected(Rejection::WrongEpoch { descriptor }) => {
+                self.routing_table().learn([&*descriptor])
+            }
+            Response::Rejected(Rejection::NoSuchShard { .. }) => {
+                drop(self.look_up(position.clone(), deadline))
+            }
             failure if failure.is_routing_failure() => {}
             failure => return Err(failure),
         }
@@ -109,13 +118,13 @@ impl dyn Port + '_ {
         sent: Wait,
         deadline: Nanos,
         resend: impl Fn() -> Wait,
-    ) -> Reply {
+    ) -> Response {
         let mut backoff = NoRoomBackoff::default();
-        let mut reply = sent.await;
-        while reply == NO_ROOM && backoff.wait(self, deadline).await.is_ok() {
-            reply = resend().await;
+        let mut response = sent.await;
+        while response == NO_ROOM && backoff.wait(self, deadline).await.is_ok() {
+            response = resend().await;
         }
-        backoff.explain(reply)
+        backoff.explain(response)
     }
 
     /// Calls `send` with the shard at `position`, and retries with backoff until the request reaches that shard's
@@ -125,18 +134,18 @@ impl dyn Port + '_ {
         position: &Position,
         deadline: Nanos,
         send: impl FnMut(&Descriptor) -> Wait,
-    ) -> Outcome<(Route, Reply)> {
-        self.route_with(position, deadline, send, Reply::outcome).await
+    ) -> Outcome<(Route, Response)> {
+        self.route_with(position, deadline, send, Response::outcome).await
     }
 
-    /// Like `route`, but `outcome` decides what each reply means.
+    /// Like `route`, but `outcome` decides what each response means.
     pub(crate) async fn route_with(
         &self,
         position: &Position,
         deadline: Nanos,
         mut send: impl FnMut(&Descriptor) -> Wait,
-        outcome: impl Fn(Reply) -> Outcome,
-    ) -> Outcome<(Route, Reply)> {
+        outcome: impl Fn(Response) -> Outcome,
+    ) -> Outcome<(Route, Response)> {
         let mut backoff = Backoff::default();
         loop {
             let sent = {
@@ -148,7 +157,7 @@ impl dyn Port + '_ {
                 None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
                 Some((route, sent)) => match outcome(sent.await) {
                     Err(failure) => self.refresh_route(position, failure, deadline)?,
-                    Ok(reply) => return Ok((route, reply)),
+                    Ok(response) => return Ok((route, response)),
                 },
             }
             backoff.wait(self, deadline).await?;
@@ -212,14 +221,15 @@ impl NoRoomBackoff {
     }
 
     /// Replaces a timeout by the rejection that has used up the call's time, if there was one.
-    pub fn explain(&self, reply: Reply) -> Reply {
-        match reply {
-            Reply::Refused(Refusal::DeadlinePassed) | Reply::Unknown(UnknownReason::DeadlinePassed)
+    pub fn explain(&self, response: Response) -> Response {
+        match response {
+            Response::Rejected(Rejection::DeadlinePassed)
+            | Response::Unknown(UnknownReason::DeadlinePassed)
                 if self.first_rejected_at.is_some() =>
             {
                 NO_ROOM
             }
-            reply => reply,
+            response => response,
         }
     }
 }
@@ -233,7 +243,7 @@ async fn sleep_up_to(port: &dyn Port, longest_ns: Nanos, deadline: Nanos) -> Out
     let half_of_remaining = deadline.saturating_sub(port.now()) / 2;
     let pause = random % longest_ns.min(half_of_remaining.max(SHORT_NS));
     if port.now() + pause >= deadline {
-        return Err(Reply::Refused(Refusal::DeadlinePassed));
+        return Err(Response::Rejected(Rejection::DeadlinePassed));
     }
     port.sleep(pause).await.outcome().map(drop)
 }

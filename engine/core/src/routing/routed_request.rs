@@ -8,7 +8,7 @@
 //! - A request that used an outdated route is guaranteed to have had no effect, and is sent again on the new route.
 //! - A remote client's request whose key falls into a gap in the map waits until that range has been looked up.
 //! - A write that may have been executed is never sent again, unless it is exactly-once.
-//! - Once an attempt of an exactly-once write has had an unknown outcome, the write is *in doubt*. A later refusal
+//! - Once an attempt of an exactly-once write has had an unknown outcome, the write is *in doubt*. A later rejection
 //!   then no longer means "not applied", because it refers to only one copy.
 //!
 //! For example, the first copy of an exactly-once write times out, and the second is rejected because the deadline
@@ -19,11 +19,11 @@
 
 use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::decode_mutating_batch;
-use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
+use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Rejection, ShardMap, UnknownReason, with_batch};
 
 /// The initial pause before a retry that has no better route than the last attempt. It doubles each time.
 const PAUSE_MIN_NS: Nanos = 2_000_000;
@@ -50,8 +50,8 @@ pub struct RoutedRequest {
     routing_key: RoutingKey,
     deadline: Nanos,
     once: Option<Box<ExactlyOnce>>,
-    /// The refusal that showed the route to be outdated.
-    misrouted: Option<Box<Refusal>>,
+    /// The rejection that showed the route to be outdated.
+    misrouted: Option<Box<Rejection>>,
     pause_ns: Nanos,
     /// Whether every attempt so far has been aimed at a gap in the map.
     is_unrouted: bool,
@@ -98,20 +98,25 @@ impl RoutedRequest {
     /// sending the next copy.
     ///
     /// # Errors
-    /// The call is over, and the error is the reply for its caller.
-    pub fn on_reply(
+    /// The call is over, and the error is the response for its caller.
+    pub fn on_response(
         &mut self,
         now: Nanos,
-        reply: Reply,
+        response: Response,
         routing_table: &RoutingTable,
-    ) -> Result<Nanos, Reply> {
-        let mut final_rejection = Refusal::DeadlinePassed;
-        match (reply, &mut self.once) {
-            (Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
-                if let Refusal::WrongEpoch { descriptor } = &refusal {
+    ) -> Result<Nanos, Response> {
+        let mut final_rejection = Rejection::DeadlinePassed;
+        match (response, &mut self.once) {
+            (
+                Response::Rejected(
+                    rejection @ (Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }),
+                ),
+                _,
+            ) => {
+                if let Rejection::WrongEpoch { descriptor } = &rejection {
                     routing_table.learn([&**descriptor]);
                 }
-                self.misrouted = Some(Box::new(refusal));
+                self.misrouted = Some(Box::new(rejection));
                 // Do not pause if a newer route is already known, or if `reroute` is going to end the call.
                 let needs_pause = match self.owner(&routing_table.map()) {
                     Some(Ok(owner)) => !self.is_newer_route(owner),
@@ -122,7 +127,7 @@ impl RoutedRequest {
                     return Ok(0);
                 }
             }
-            (Reply::Unknown(reason), Some(once)) => {
+            (Response::Unknown(reason), Some(once)) => {
                 once.doubt = Some(reason);
                 if reason == UnknownReason::DeadlinePassed {
                     once.timeout_ns = once.timeout_ns.saturating_mul(2);
@@ -130,12 +135,14 @@ impl RoutedRequest {
             }
             // The shard no longer remembers numbers this low. Renumbering is safe only if no earlier copy can have
             // been executed.
-            (Reply::Refused(Refusal::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
+            (Response::Rejected(Rejection::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
                 once.write.renumber_above(horizon);
                 change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
             }
-            (Reply::Refused(refusal), Some(once)) if once.should_retry(&refusal) => final_rejection = refusal,
-            (reply, _) => return Err(self.final_reply(reply)),
+            (Response::Rejected(rejection), Some(once)) if once.should_retry(&rejection) => {
+                final_rejection = rejection
+            }
+            (response, _) => return Err(self.final_response(response)),
         }
 
         let pause = self.pause_ns;
@@ -143,21 +150,21 @@ impl RoutedRequest {
         if now + pause < self.deadline {
             Ok(pause)
         } else {
-            Err(self.final_reply(Reply::Refused(final_rejection)))
+            Err(self.final_response(Response::Rejected(final_rejection)))
         }
     }
 
     /// Routes the next copy by the newest map, if the last one was misrouted.
     ///
     /// # Errors
-    /// No single shard can serve the request, and the error is the reply for its caller.
-    pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Reply> {
-        let Some(refusal) = self.misrouted.take() else { return Ok(()) };
+    /// No single shard can serve the request, and the error is the response for its caller.
+    pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Response> {
+        let Some(rejection) = self.misrouted.take() else { return Ok(()) };
         let map = routing_table.map();
         let owner = self
             .owner(&map)
-            .unwrap_or(Err(*refusal))
-            .map_err(|refusal| self.final_reply(Reply::Refused(refusal)))?;
+            .unwrap_or(Err(*rejection))
+            .map_err(|rejection| self.final_response(Response::Rejected(rejection)))?;
         self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
@@ -192,8 +199,8 @@ impl RoutedRequest {
     }
 
     /// Continues after the ranges at [`RoutedRequest::position_in_gap`] have been looked up. The result is that of
-    /// [`RoutedRequest::on_reply`].
-    pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Reply> {
+    /// [`RoutedRequest::on_response`].
+    pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Response> {
         // A caller that only found a gap could not know the shard's end, so use the end that was just looked up.
         if self.is_unrouted
             && let (Some(position), RoutingKey::UpTo(end)) = (self.position_in_gap(), &mut self.routing_key)
@@ -201,9 +208,9 @@ impl RoutedRequest {
         {
             *end = entry.range.end.clone();
         }
-        self.on_reply(
+        self.on_response(
             now,
-            Reply::Refused(Refusal::NoSuchShard { shard: self.request.shard() }),
+            Response::Rejected(Rejection::NoSuchShard { shard: self.request.shard() }),
             routing_table,
         )
     }
@@ -218,18 +225,18 @@ impl RoutedRequest {
         self.request.size()
     }
 
-    /// The reply for the caller if no retry follows this response. A refusal becomes an unknown outcome if an
+    /// The response for the caller if no retry follows this response. A rejection becomes an unknown outcome if an
     /// earlier copy is in doubt.
-    pub fn final_reply(&self, reply: Reply) -> Reply {
-        match (reply, self.once.as_ref().and_then(|once| once.doubt)) {
-            (Reply::Refused(_), Some(doubt)) => Reply::Unknown(doubt),
-            (reply, _) => reply,
+    pub fn final_response(&self, response: Response) -> Response {
+        match (response, self.once.as_ref().and_then(|once| once.doubt)) {
+            (Response::Rejected(_), Some(doubt)) => Response::Unknown(doubt),
+            (response, _) => response,
         }
     }
 
-    /// The shard that owns the request's keys, or a refusal with the boundary that separates them. Returns `None`
+    /// The shard that owns the request's keys, or a rejection with the boundary that separates them. Returns `None`
     /// if that cannot be determined here.
-    fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
+    fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Rejection>> {
         if let (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) =
             (&self.routing_key, &self.request)
         {
@@ -248,7 +255,7 @@ impl RoutedRequest {
         Some(if owner.range.covers(&span) {
             Ok(owner)
         } else {
-            Err(Refusal::SpansShards { boundary: owner.range.end.clone() })
+            Err(Rejection::SpansShards { boundary: owner.range.end.clone() })
         })
     }
 
@@ -277,12 +284,12 @@ fn range_epoch_of(request: &Op) -> Option<u64> {
 }
 
 impl ExactlyOnce {
-    /// Whether to retry after this refusal. Overload is reported to the caller immediately, unless that would leave
+    /// Whether to retry after this rejection. Overload is reported to the caller immediately, unless that would leave
     /// the write in doubt.
-    fn should_retry(&self, refusal: &Refusal) -> bool {
-        match refusal {
-            Refusal::DeadlinePassed | Refusal::Unavailable { .. } | Refusal::NotLeader { .. } => true,
-            Refusal::Busy(_) => self.doubt.is_some(),
+    fn should_retry(&self, rejection: &Rejection) -> bool {
+        match rejection {
+            Rejection::DeadlinePassed | Rejection::Unavailable { .. } | Rejection::NotLeader { .. } => true,
+            Rejection::Busy(_) => self.doubt.is_some(),
             _ => false,
         }
     }

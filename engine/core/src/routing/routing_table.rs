@@ -1,6 +1,6 @@
 //! [`RoutingTable`] is the cached map from keys to shards by which a node or a remote client routes requests.
 //!
-//! A node's table learns of splits from its own replicas, from refusals, and from other nodes
+//! A node's table learns of splits from its own replicas, from rejections, and from other nodes
 //! (`worker/cluster/splits.rs`). A remote client's table starts out empty, and learns the ranges that its calls need.
 //!
 //! A table always covers every key. A newer descriptor takes its keys from the entries that had them, and what
@@ -15,7 +15,7 @@ use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use floe_os::environment::len_limit;
 use floe_shard::transaction::Span;
-use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Rejection, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -117,8 +117,8 @@ impl RoutingTable {
     }
 
     /// Fails if the map does not contain the shard.
-    pub fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
-        let unknown = || Refusal::BadCommand { reason: format!("there is no shard {shard}") };
+    pub fn check_shard(&self, shard: ShardId) -> Result<(), Rejection> {
+        let unknown = || Rejection::BadCommand { reason: format!("there is no shard {shard}") };
         self.map().get(shard).map(drop).ok_or_else(unknown)
     }
 

@@ -1,7 +1,7 @@
 //! [`Slot`] is a one-shot channel for the response to one request. The caller can await it as a future, block on it
 //! without an executor, or supply a callback. Plain puts and gets use the shared `Completions` instead.
 
-use crate::op::Reply;
+use crate::op::Response;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::request::UnknownReason;
@@ -16,8 +16,8 @@ enum SlotState {
     Empty,
     Waiting(Waker),
     /// Nobody is waiting. This callback gets the response instead.
-    Callback(Box<dyn FnOnce(Reply) + Send>),
-    Answered(Reply),
+    Callback(Box<dyn FnOnce(Response) + Send>),
+    Answered(Response),
     Taken,
 }
 
@@ -35,12 +35,12 @@ impl Slot {
 
     /// Creates a slot with a callback. `call` runs on the thread that delivers the response, which may be a core,
     /// so it must be quick.
-    pub fn calling(call: Box<dyn FnOnce(Reply) + Send>) -> Arc<Self> {
+    pub fn calling(call: Box<dyn FnOnce(Response) + Send>) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(SlotState::Callback(call)), arrived: Condvar::new() })
     }
 
     /// Stores the response and wakes the waiter. Any later response is ignored.
-    pub fn answer(&self, answer: Reply) {
+    pub fn answer(&self, answer: Response) {
         let mut state = self.state.lock();
         let waker = match std::mem::replace(&mut *state, SlotState::Taken) {
             before @ (SlotState::Answered(_) | SlotState::Taken) => {
@@ -68,7 +68,7 @@ impl Slot {
     }
 
     /// Passes the response to `call` instead of a waiter, now or when it arrives. Does nothing if it was already taken.
-    pub fn redirect(&self, call: impl FnOnce(Reply) + Send + 'static) {
+    pub fn redirect(&self, call: impl FnOnce(Response) + Send + 'static) {
         let mut state = self.state.lock();
         match std::mem::replace(&mut *state, SlotState::Taken) {
             SlotState::Answered(answer) => {
@@ -82,7 +82,7 @@ impl Slot {
 
     /// Blocks this thread until the response arrives, or until [`floe_os::clock::now`] reaches `until`. In the
     /// latter case the outcome of the request is unknown.
-    pub fn wait(&self, until: Nanos) -> Reply {
+    pub fn wait(&self, until: Nanos) -> Response {
         let mut state = self.state.lock();
         loop {
             match std::mem::replace(&mut *state, SlotState::Taken) {
@@ -91,13 +91,13 @@ impl Slot {
             }
             let left = until.saturating_sub(clock::now());
             if left == 0 {
-                return Reply::Unknown(UnknownReason::DeadlinePassed);
+                return Response::Unknown(UnknownReason::DeadlinePassed);
             }
             self.arrived.wait_for(&mut state, Duration::from_nanos(left));
         }
     }
 
-    fn poll(&self, waker: &Waker) -> Poll<Reply> {
+    fn poll(&self, waker: &Waker) -> Poll<Response> {
         let mut state = self.state.lock();
         match std::mem::replace(&mut *state, SlotState::Taken) {
             SlotState::Answered(answer) => Poll::Ready(answer),
@@ -130,15 +130,15 @@ pub struct Wait {
 
 impl Wait {
     /// Blocks this thread until the response arrives, or until one second after the deadline.
-    pub fn wait(&self) -> Reply {
+    pub fn wait(&self) -> Response {
         self.slot.wait(self.deadline.saturating_add(GRACE_NS))
     }
 }
 
 impl Future for Wait {
-    type Output = Reply;
+    type Output = Response;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reply> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Response> {
         self.slot.poll(context.waker())
     }
 }
@@ -151,13 +151,13 @@ mod tests {
     fn blocking_wait_times_out_after_the_deadline_and_grace_period() {
         let slot = Slot::new();
         let deadline = clock::now();
-        let unknown = Reply::Unknown(UnknownReason::DeadlinePassed);
+        let unknown = Response::Unknown(UnknownReason::DeadlinePassed);
         assert_eq!(Wait { slot: slot.clone(), deadline }.wait(), unknown, "no response has arrived");
         assert!(clock::now() >= deadline + GRACE_NS, "the wait includes the grace period");
-        slot.answer(Reply::Done);
+        slot.answer(Response::Done);
         assert_eq!(
             Wait { slot, deadline }.wait(),
-            Reply::Done,
+            Response::Done,
             "a stored response is returned even after the deadline"
         );
     }

@@ -4,7 +4,7 @@
 use super::port::Port;
 use super::routing_table::{Position, RoutingTable};
 use super::slot::{Slot, Wait};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use floe_raft::Nanos;
 
 /// The parts of a [`Port`] that differ between tests.
@@ -35,7 +35,7 @@ impl<T: StubPort> Port for T {
     }
 
     fn sleep(&self, _: Nanos) -> Wait {
-        ready(Reply::Done)
+        ready(Response::Done)
     }
 
     fn routing_table(&self) -> &RoutingTable {
@@ -43,7 +43,7 @@ impl<T: StubPort> Port for T {
     }
 
     fn look_up(&self, _: Position, _: Nanos) -> Wait {
-        ready(Reply::Done)
+        ready(Response::Done)
     }
 
     fn send(&self, op: Op, deadline: Nanos) -> Wait {
@@ -51,9 +51,9 @@ impl<T: StubPort> Port for T {
     }
 }
 
-/// Returns a future that already has its reply.
-pub(crate) fn ready(reply: Reply) -> Wait {
+/// Returns a future that already has its response.
+pub(crate) fn ready(response: Response) -> Wait {
     let slot = Slot::new();
-    slot.answer(reply);
+    slot.answer(response);
     Wait { slot, deadline: 0 }
 }

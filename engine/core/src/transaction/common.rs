@@ -1,11 +1,11 @@
 //! Helpers that both clients and coordinators use: for the ranges and views of a snapshot, for waiting, and for
 //! stamping a command.
 
-use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
+use crate::op::{HeldView, HolderRequest, Op, Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Refusal, Stamp};
+use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Rejection, Stamp};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -95,11 +95,11 @@ pub(super) async fn wait_until<T>(
         loop {
             let left_ns = deadline.saturating_sub(port.now());
             if left_ns == 0 {
-                return Poll::Ready(Err(Reply::Refused(Refusal::DeadlinePassed)));
+                return Poll::Ready(Err(Response::Rejected(Rejection::DeadlinePassed)));
             }
             match Pin::new(timer.get_or_insert_with(|| port.sleep(left_ns.min(TIMER_NS_MAX)))).poll(context) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Reply::Done) => timer = None,
+                Poll::Ready(Response::Done) => timer = None,
                 Poll::Ready(failure) => return Poll::Ready(Err(failure)),
             }
         }

@@ -40,11 +40,11 @@ use self::resolver::Resolver;
 use self::snapshot::{SnapshotCoordinator, SnapshotRequest};
 use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
-use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
+use crate::op::{Op, Outcome, QueueEntry, Response, Transact};
 use crate::routing::port::{Backoff, Port};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
-use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
+use floe_shard::{BusyReason, KEY_BYTES_MAX, Rejection};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -127,7 +127,7 @@ impl Coordinator {
         // Every request is charged, even one that is then rejected, and the charge is returned below.
         let bytes_in_flight = self.bytes.fetch_add(bytes, Relaxed) + bytes;
         let result = match request {
-            _ if bytes_in_flight > self.bytes_max.load(Relaxed) => Err(Reply::busy(BusyReason::Requests)),
+            _ if bytes_in_flight > self.bytes_max.load(Relaxed) => Err(Response::busy(BusyReason::Requests)),
             Op::Transact(batch, queue_entry) => {
                 self.commits.fetch_add(1, Relaxed);
                 let result = self.commit(&batch, queue_entry, deadline).await;
@@ -147,8 +147,8 @@ impl Coordinator {
 
     fn count_in_metrics(&self, commit: &Outcome) {
         let counter = match commit {
-            Ok(reply) if reply.is_written() => &self.metrics.transaction_commits,
-            Ok(Reply::ConditionFailed { .. }) => &self.metrics.transaction_conflicts,
+            Ok(response) if response.is_written() => &self.metrics.transaction_commits,
+            Ok(Response::ConditionFailed { .. }) => &self.metrics.transaction_conflicts,
             _ => return,
         };
         counter.fetch_add(1, Relaxed);
@@ -156,13 +156,13 @@ impl Coordinator {
 
     /// Commits a batch. Retries until it succeeds, fails for a reason that a retry cannot fix, or times out.
     async fn commit(&self, transact: &Transact, queue_entry: Option<QueueEntry>, deadline: Nanos) -> Outcome {
-        transact.batch.check().map_err(|error| Reply::bad_command(error.to_string()))?;
+        transact.batch.check().map_err(|error| Response::bad_command(error.to_string()))?;
         check_primary_key(transact)?;
 
         // The first attempt uses a ticket only if the call has already queued.
         let mut ticket = queue_entry.filter(|entry| entry.has_joined).map(|entry| entry.ticket);
         if ticket.is_none() && transact.batch.validated_ranges().next().is_some() {
-            return Err(Reply::bad_command(
+            return Err(Response::bad_command(
                 "a transaction with leader-validated ranges needs a ticket".into(),
             ));
         }
@@ -183,12 +183,12 @@ impl Coordinator {
                     let options = AttemptOptions { ticket, time_to_live_ms, is_staged };
                     self.attempt(transact, plan, options, deadline).await
                 }
-                Err(reply) => reply.outcome(),
+                Err(response) => response.outcome(),
             };
             let mut is_first_in_queue = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
-            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) {
+            if matches!(result, Err(Response::Rejected(Rejection::Locked { .. }))) {
                 let ticket = *ticket.get_or_insert_with(|| {
                     queue_entry.map_or_else(|| self.port.draw_ticket(), |entry| entry.ticket)
                 });
@@ -200,20 +200,20 @@ impl Coordinator {
                 };
                 match Box::pin(queued).await {
                     Ok(()) => is_first_in_queue = rejections <= QUEUED_RETRIES_MAX,
-                    Err(reply) => result = reply.outcome(),
+                    Err(response) => result = response.outcome(),
                 }
             }
 
             match result {
                 // The attempt took so long that a participant may have asked the primary to bar it.
-                Err(Reply::Refused(Refusal::Aborted)) => {
+                Err(Response::Rejected(Rejection::Aborted)) => {
                     time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms)
                 }
                 // A `Stage` must not be sent again, whereas two-phase commit can wait for a busy shard.
-                Err(Reply::Refused(Refusal::Busy(_))) if is_staged => may_stage = false,
+                Err(Response::Rejected(Rejection::Busy(_))) if is_staged => may_stage = false,
                 // The attempt did not commit. The next one divides the batch by the current routing table.
-                Err(Reply::Refused(
-                    Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
+                Err(Response::Rejected(
+                    Rejection::Locked { .. } | Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. },
                 )) => {}
                 result => return claims.end(result),
             }
@@ -287,7 +287,7 @@ fn check_primary_key(Transact { batch, primary, .. }: &Transact) -> Outcome<()> 
     if is_in_batch {
         Ok(())
     } else {
-        Err(Reply::bad_command("the primary key is not one of the batch's keys".into()))
+        Err(Response::bad_command("the primary key is not one of the batch's keys".into()))
     }
 }
 
@@ -303,15 +303,15 @@ mod tests {
     use SentStep::{Commit, Prepare};
     use floe_shard::transaction::TransactionStep;
     use floe_shard::{
-        LeaderReply, LeaderRequest, NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head,
+        LeaderRequest, LeaderResponse, NodeId, Rejection, UnknownReason, WriteBatch, pre_split, split_head,
     };
     use parking_lot::Mutex;
 
-    /// A port that responds to writes immediately with scripted replies, and records the transaction step in each
+    /// A port that responds to writes immediately with scripted responses, and records the transaction step in each
     /// write. It grants every claim.
     struct ScriptedPort {
         table: RoutingTable,
-        replies: Vec<Reply>,
+        responses: Vec<Response>,
         steps: Mutex<Vec<TransactionStep>>,
     }
 
@@ -332,22 +332,24 @@ mod tests {
                 Op::Leader(_, request) => match &*request {
                     LeaderRequest::Propose(_, command) => command.clone(),
                     LeaderRequest::Claim(_) => {
-                        return ready(Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into()));
+                        return ready(Response::Leader(
+                            LeaderResponse::ClaimGranted { highest_ticket: 0 }.into(),
+                        ));
                     }
-                    _ => return ready(Reply::Done),
+                    _ => return ready(Response::Done),
                 },
-                _ => return ready(Reply::Done),
+                _ => return ready(Response::Done),
             };
             let mut steps = self.steps.lock();
             steps.push(TransactionStep::decode(split_head(&command).unwrap().1).unwrap());
-            ready(self.replies[steps.len() - 1].clone())
+            ready(self.responses[steps.len() - 1].clone())
         }
     }
 
     /// Commits a batch on two shards. Returns the result, and the steps that were sent.
-    fn commit(replies: Vec<Reply>) -> (Outcome, Vec<SentStep>) {
+    fn commit(responses: Vec<Response>) -> (Outcome, Vec<SentStep>) {
         let table = RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1));
-        let port = Arc::new(ScriptedPort { table, replies, steps: Mutex::default() });
+        let port = Arc::new(ScriptedPort { table, responses, steps: Mutex::default() });
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
         let transact = Transact { batch, primary: "a".into(), stamp: None };
         let result = block_on(
@@ -368,17 +370,17 @@ mod tests {
         (result.unwrap(), sent)
     }
 
-    /// The replies are: the first prepare has an unknown outcome; the second succeeds but its commit is aborted; the
+    /// The responses are: the first prepare has an unknown outcome; the second succeeds but its commit is aborted; the
     /// third succeeds and its commit has an unknown outcome. No step with an unknown outcome may be resent, and only
     /// the abort may lengthen the locks' time to live.
     #[test]
     fn step_in_doubt_is_never_resent_and_only_an_abort_extends_the_lock_ttl() {
-        let doubt = Reply::Unknown(UnknownReason::Disconnected);
+        let doubt = Response::Unknown(UnknownReason::Disconnected);
         let (result, sent) = commit(vec![
             doubt.clone(),
-            Reply::Done,
-            Reply::Refused(Refusal::Aborted),
-            Reply::Done,
+            Response::Done,
+            Response::Rejected(Rejection::Aborted),
+            Response::Done,
             doubt.clone(),
         ]);
         assert_eq!(result, doubt.outcome());
@@ -398,12 +400,12 @@ mod tests {
     /// memory of their cores in every attempt, so it never committed.
     #[test]
     fn prepare_is_resent_to_a_busy_shard_a_limited_number_of_times() {
-        let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
-        let after = |rejections| commit([vec![busy.clone(); rejections], vec![Reply::Done; 2]].concat());
+        let busy = Response::Rejected(Rejection::Busy(BusyReason::LogMemory));
+        let after = |rejections| commit([vec![busy.clone(); rejections], vec![Response::Done; 2]].concat());
         assert_eq!(
             after(1),
             (
-                Ok(Reply::Done),
+                Ok(Response::Done),
                 vec![
                     Prepare { attempt: 1, ttl_ms: 1000 },
                     Prepare { attempt: 1, ttl_ms: 1000 },
@@ -416,14 +418,14 @@ mod tests {
 
     #[test]
     fn commit_is_resent_to_a_busy_shard_a_limited_number_of_times() {
-        let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
+        let busy = Response::Rejected(Rejection::Busy(BusyReason::LogMemory));
         let after = |rejections| {
-            commit([vec![Reply::Done], vec![busy.clone(); rejections], vec![Reply::Done]].concat())
+            commit([vec![Response::Done], vec![busy.clone(); rejections], vec![Response::Done]].concat())
         };
         assert_eq!(
             after(1),
             (
-                Ok(Reply::Done),
+                Ok(Response::Done),
                 vec![Prepare { attempt: 1, ttl_ms: 1000 }, Commit { attempt: 1 }, Commit { attempt: 1 }]
             )
         );

@@ -9,14 +9,14 @@ mod shared_snapshots;
 mod snapshot_writes;
 
 use super::{Caller, RECHECKED_ROWS_MAX};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::routing::port::MS;
 use crate::routing::routing_table::RoutingTable;
 use crate::routing::slot::Wait;
 use crate::routing::stub_port::{StubPort, ready};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Pages, Token};
-use floe_shard::{LeaderReply, LeaderRequest, NodeId, QueryResult, ShardId, pre_split};
+use floe_shard::{LeaderRequest, LeaderResponse, NodeId, QueryResult, ShardId, pre_split};
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::Arc;
@@ -114,21 +114,21 @@ impl StubPort for EmptyShards {
             shard: route.shard,
             request: (*request).clone(),
         });
-        let reply = match &*request {
+        let response = match &*request {
             LeaderRequest::ReadMany(reads) => {
                 let mut page = Page::new(reads.spans[0].0.clone(), false, QueryResult::Value(None));
                 if reads.accepts_unlocked
                     && let Some(age_ns) = *self.view_age_ns.lock()
                 {
-                    return ready(Reply::unlocked_pages(vec![page], age_ns));
+                    return ready(Response::unlocked_pages(vec![page], age_ns));
                 }
                 page.lock = some_lock();
-                LeaderReply::Pages(Pages { age_ns: Nanos::MAX, ..Pages::without_age(vec![page]) })
+                LeaderResponse::Pages(Pages { age_ns: Nanos::MAX, ..Pages::without_age(vec![page]) })
             }
-            LeaderRequest::Claim(_) => LeaderReply::ClaimGranted { highest_ticket: 0 },
-            _ => LeaderReply::Done,
+            LeaderRequest::Claim(_) => LeaderResponse::ClaimGranted { highest_ticket: 0 },
+            _ => LeaderResponse::Done,
         };
-        ready(Reply::Leader(reply.into()))
+        ready(Response::Leader(response.into()))
     }
 }
 

@@ -5,7 +5,7 @@
 //! for checks, and the requester controls the pace.
 
 use super::MaintenanceError;
-use crate::protocol::control::check::{CheckReply, CheckStep, Contents, ReplicaSum, SHARDS_MAX, Verdict};
+use crate::protocol::control::check::{CheckResponse, CheckStep, Contents, ReplicaSum, SHARDS_MAX, Verdict};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::Nanos;
@@ -59,7 +59,7 @@ impl Checks {
         id: u128,
         step: CheckStep,
         clock: impl Fn() -> Nanos,
-    ) -> Result<CheckReply, MaintenanceError> {
+    ) -> Result<CheckResponse, MaintenanceError> {
         let bytes = if let CheckStep::Sum(bytes_max) = step { self.read(id, bytes_max, &clock) } else { 0 };
         let mut state = self.0.lock();
         if let CheckStep::Begin(shards) = &step {
@@ -72,7 +72,7 @@ impl Checks {
         let CheckTable { running, orders, differing } = &mut *state;
         let check = running.get_mut(&id).ok_or(MaintenanceError::UnknownCheck)?;
         check.used_at = clock();
-        let reply = CheckReply { bytes, sums: check.sums.clone() };
+        let response = CheckResponse { bytes, sums: check.sums.clone() };
         match step {
             CheckStep::Begin(_) | CheckStep::Sum(_) => {}
             CheckStep::Propose => {
@@ -80,7 +80,7 @@ impl Checks {
             }
             CheckStep::End(mut verdicts) => {
                 // Accept a verdict only for a replica that has produced a checksum in this check.
-                verdicts.retain(|(shard, _)| reply.sums.iter().any(|sum| sum.shard == *shard));
+                verdicts.retain(|(shard, _)| response.sums.iter().any(|sum| sum.shard == *shard));
                 for (shard, verdict) in verdicts {
                     differing.remove(&ShardId(shard));
                     match verdict {
@@ -97,7 +97,7 @@ impl Checks {
                 drop(ended);
             }
         }
-        Ok(reply)
+        Ok(response)
     }
 
     /// Reads pages without holding the lock, and returns their total size.

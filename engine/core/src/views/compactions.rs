@@ -65,13 +65,13 @@ impl Compactions {
             progress: CompactionProgress::default(),
         });
         order.used_at = now;
-        let reply =
+        let response =
             CompactionProgress { is_done: order.unfinished_cores.is_empty(), ..order.progress.clone() };
-        if reply.is_done {
+        if response.is_done {
             orders.remove(&id);
         }
         self.has_any.store(true, Relaxed);
-        Ok(reply)
+        Ok(response)
     }
 
     /// Advances all orders on one core. Each core calls this regularly.

@@ -15,10 +15,10 @@
 
 use super::checkpoints::Checkpoints;
 use super::snapshots::Snapshots;
-use crate::op::{HolderRequest, Op, Reply};
+use crate::op::{HolderRequest, Op, Response};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest, Versioned};
+use floe_shard::request::{BusyReason, Consistency, Query, Rejection, Rest, Versioned};
 use floe_shard::transaction::Footprint;
 use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
@@ -78,13 +78,13 @@ impl HeldViews {
     /// Completes a response that was read on this node. If the scan has more pages, its view is held and the
     /// response names it. After the last page the view is released. `read_from` is the view that the page was read
     /// from, or `None` for a first page.
-    pub fn hold_rest(&self, now: Nanos, read_from: Option<ViewId>, answer: Reply) -> Reply {
-        let Reply::Rows { rows, rest } = answer else { return answer };
+    pub fn hold_rest(&self, now: Nanos, read_from: Option<ViewId>, answer: Response) -> Response {
+        let Response::Rows { rows, rest } = answer else { return answer };
         let rest = match (rest, read_from) {
             (Rest::In(_), Some(view)) => Rest::Held(view),
             (Rest::In(state), None) => match self.hold(now, state) {
                 Some(view) => Rest::Held(view),
-                None => return Reply::Refused(Refusal::Busy(BusyReason::Views)),
+                None => return Response::Rejected(Rejection::Busy(BusyReason::Views)),
             },
             (rest, read_from) => {
                 if let Some(view) = read_from {
@@ -93,7 +93,7 @@ impl HeldViews {
                 rest
             }
         };
-        Reply::Rows { rows, rest }
+        Response::Rows { rows, rest }
     }
 
     fn hold(&self, now: Nanos, state: StateView) -> Option<ViewId> {
@@ -141,10 +141,10 @@ impl HeldViews {
     }
 
     /// Serves a request about the views that this node holds.
-    pub fn serve(&self, now: Nanos, request: HolderRequest) -> Reply {
+    pub fn serve(&self, now: Nanos, request: HolderRequest) -> Response {
         match request {
             HolderRequest::ListCheckpoints(backup) => {
-                return Reply::Checkpoints(self.checkpoints.list(now, backup));
+                return Response::Checkpoints(self.checkpoints.list(now, backup));
             }
             HolderRequest::DropCheckpoints(backup, numbers) => {
                 self.checkpoints.release(backup, numbers.as_deref())
@@ -153,11 +153,11 @@ impl HeldViews {
             HolderRequest::Renew(snapshot) => self.snapshots.lock().renew(now, snapshot),
             HolderRequest::Share(common, shares) => {
                 if !self.snapshots.lock().share(common, shares) {
-                    return Reply::busy(BusyReason::Views);
+                    return Response::busy(BusyReason::Views);
                 }
             }
         }
-        Reply::Done
+        Response::Done
     }
 
     /// Returns a view that is held here, whether for a scan, a snapshot or a backup.
@@ -181,11 +181,11 @@ impl HeldViews {
     }
 
     /// Reads a later page of a scan on the calling thread, from a view that is held here.
-    pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Reply {
-        let Some(state) = self.get(now, view) else { return Reply::Refused(Refusal::ViewGone) };
+    pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Response {
+        let Some(state) = self.get(now, view) else { return Response::Rejected(Rejection::ViewGone) };
         match state.read(query) {
             Ok(answer) => self.hold_rest(now, Some(view), answer.into()),
-            Err(reason) => Reply::Refused(Refusal::Unavailable { reason }),
+            Err(reason) => Response::Rejected(Rejection::Unavailable { reason }),
         }
     }
 
@@ -240,14 +240,14 @@ mod tests {
         }
     }
 
-    fn page(rest: Rest) -> Reply {
-        Reply::Rows { rows: Vec::new(), rest }
+    fn page(rest: Rest) -> Response {
+        Response::Rows { rows: Vec::new(), rest }
     }
 
     fn hold(views: &HeldViews, now: Nanos) -> Option<ViewId> {
         match views.hold_rest(now, None, page(Rest::In(state()))) {
-            Reply::Rows { rest: Rest::Held(view), .. } => Some(view),
-            Reply::Refused(Refusal::Busy(BusyReason::Views)) => None,
+            Response::Rows { rest: Rest::Held(view), .. } => Some(view),
+            Response::Rejected(Rejection::Busy(BusyReason::Views)) => None,
             other => panic!("{other:?}"),
         }
     }
@@ -297,11 +297,11 @@ mod tests {
         let start = Bytes::new();
         let end = Bytes::new();
         let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
-        assert_eq!(after.read(1, view, &query), Reply::Refused(Refusal::ViewGone));
+        assert_eq!(after.read(1, view, &query), Response::Rejected(Rejection::ViewGone));
         assert_eq!(
             before.read(1, ViewId { node: NodeId(4), ..view }, &query),
-            Reply::Refused(Refusal::ViewGone)
+            Response::Rejected(Rejection::ViewGone)
         );
-        assert_matches!(before.read(1, view, &query), Reply::Rows { .. });
+        assert_matches!(before.read(1, view, &query), Response::Rows { .. });
     }
 }

@@ -31,7 +31,7 @@
 //! its request to the core, and sets a flag that asks for one.
 
 use crate::metrics::ViewReads;
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::routing::port::DatedRow;
 use crate::routing::routing_table::RoutingTable;
 use crate::views::checks::Checks;
@@ -40,7 +40,7 @@ use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Support, Term};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{Consistency, Query, Refusal, Versioned};
+use floe_shard::request::{Consistency, Query, Rejection, Versioned};
 use floe_shard::transaction::ViewNote;
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View};
 use std::fmt;
@@ -223,7 +223,7 @@ impl ReadCells {
     }
 
     /// Reads a page of a scan if that needs no waiting. `None` means that the read must be sent as a request.
-    pub fn page_now(&self, request: &Op, clock: impl Fn() -> Nanos) -> Option<Reply> {
+    pub fn page_now(&self, request: &Op, clock: impl Fn() -> Nanos) -> Option<Response> {
         let Op::Read { query, .. } = request else { return None };
         let state = self.state_for(request, &clock)?;
         let page = state.view.read_now(query, &state.range)?.into_answer(query, || Some(state.clone()));
@@ -259,7 +259,7 @@ impl ReadCells {
 
     /// Serves a read on the calling thread, which may block on the disk. `None` means that the core must be asked.
     /// `clock` is called once, after the view is loaded.
-    pub fn read(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
+    pub fn read(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<Response> {
         let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
             if view.node != self.views.node() {
@@ -267,7 +267,7 @@ impl ReadCells {
             }
             return match self.views.read(clock(), view, query) {
                 // Leave a failed read to the core, which knows whether another replica can serve it.
-                Reply::Refused(Refusal::Unavailable { .. }) => None,
+                Response::Rejected(Rejection::Unavailable { .. }) => None,
                 page => Some(page),
             };
         }
@@ -492,14 +492,14 @@ impl Open {
         query: &Query,
         consistency: Consistency,
         now: Nanos,
-    ) -> Option<Reply> {
+    ) -> Option<Response> {
         if let Query::Get { key } = query {
-            return self.get(range_epoch, key, consistency, now).map(Reply::Value);
+            return self.get(range_epoch, key, consistency, now).map(Response::Value);
         }
         if !self.may_be_read(range_epoch, consistency, now) {
             return None;
         }
-        self.state.read(query).ok().map(Reply::from)
+        self.state.read(query).ok().map(Response::from)
     }
 }
 
@@ -553,7 +553,7 @@ mod tests {
         Op::Read { shard: SHARD, range_epoch: 1, query, consistency: Consistency::Linearizable }
     }
 
-    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
+    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Response> {
         cells.read(&request(), clock)
     }
 
@@ -596,7 +596,7 @@ mod tests {
         assert_eq!(get(&cells, || put(&mut multi, &cells, 30)), Some(None), "the view before the write");
         let Some(Some(first)) = get(&cells, || 40) else { panic!("the written row is missing") };
         let before = read(&cells, || put(&mut multi, &cells, 50));
-        assert_eq!(before, Some(Reply::Value(Some(first.clone()))), "the view before the second write");
+        assert_eq!(before, Some(Response::Value(Some(first.clone()))), "the view before the second write");
         let Some(Some(second)) = get(&cells, || 60) else { panic!("the written row is missing") };
         assert!(second.version > first.version, "{second:?} after {first:?}");
         let before =

@@ -17,19 +17,19 @@
 
 use super::PAGE_BYTES_MAX;
 use super::read_cell::ReadCells;
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::Page;
 use floe_shard::{Consistency, QueryResult, Rest, Row};
 
-/// Returns the reply and the number of keys that it covers, or `None` if the request must take the usual path.
+/// Returns the response and the number of keys that it covers, or `None` if the request must take the usual path.
 /// It never blocks. `clock` is called once, after the view is loaded.
-pub fn serve(cells: &ReadCells, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<(Reply, u64)> {
+pub fn serve(cells: &ReadCells, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<(Response, u64)> {
     if let Some((view, key)) = request.as_snapshot_get() {
         let row = cells.views.get_from_snapshot(view, key)?;
         let rows = Vec::from_iter(row.map(|value| Row { key: key.clone(), value }));
-        return Some((Reply::Rows { rows, rest: Rest::Nothing }, 1));
+        return Some((Response::Rows { rows, rest: Rest::Nothing }, 1));
     }
     let (route, reads) = request.as_unlocked_read()?;
     let open = cells.load(route.shard, Consistency::Linearizable)?;
@@ -53,7 +53,7 @@ pub fn serve(cells: &ReadCells, request: &Op, clock: impl FnOnce() -> Nanos) -> 
         }
     }
     let key_count = pages.len() as u64;
-    Some((Reply::unlocked_pages(pages, age_ns), key_count))
+    Some((Response::unlocked_pages(pages, age_ns), key_count))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@
 use super::feed::Feed;
 use super::{Change, Cursor, Event, Watch};
 use crate::error::{ReadError, read_failure};
-use crate::op::Reply;
+use crate::op::Response;
 use crate::routing::port::MS;
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
@@ -25,9 +25,9 @@ use floe_raft::Nanos;
 use floe_shard::PARKED_NS_MAX;
 use floe_shard::transaction::{Page, Span};
 use floe_shard::watch::{
-    ChangeRecords, ChangesFound, ChangesReply, RecordedChange, SHORT_REPLY_BYTES, WaitPolicy,
+    ChangeRecords, ChangesFound, ChangesResponse, RecordedChange, SHORT_RESPONSE_BYTES, WaitPolicy,
 };
-use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Row, Versioned};
+use floe_shard::{BusyReason, KeyRange, LeaderRequest, LeaderResponse, Rejection, Row, Versioned};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -48,14 +48,14 @@ struct FeedId {
 
 /// What the stream is waiting for: a feed's response, the end of a feed's backoff, or the timer for `Progress`.
 enum Awaited {
-    Reply { feed: FeedId, range: KeyRange, is_long_poll: bool },
+    Response { feed: FeedId, range: KeyRange, is_long_poll: bool },
     Pause(FeedId),
     Progress,
 }
 
 #[derive(Default)]
 struct Inbox {
-    arrived: VecDeque<(Awaited, Reply)>,
+    arrived: VecDeque<(Awaited, Response)>,
     waker: Option<Waker>,
 }
 
@@ -97,7 +97,7 @@ pub struct WatchStream {
 
 impl WatchStream {
     pub(super) fn new(Watch { caller, range, cursor, with_rows }: Watch) -> Self {
-        let refusal = match (&range, &cursor) {
+        let rejection = match (&range, &cursor) {
             (None, _) => Some("the range to watch is empty: its end must be greater than its start".into()),
             (Some(range), Some(Cursor { range: other @ KeyRange { start, end }, .. })) if range != other => {
                 Some(format!(
@@ -124,7 +124,7 @@ impl WatchStream {
             batch: None,
             has_moved: false,
             errors_muted_until: 0,
-            end: refusal.map(|reason| Some(ReadError::Refused(reason))),
+            end: rejection.map(|reason| Some(ReadError::Refused(reason))),
         };
         stream.add_feed(stream.cursor.range.clone());
         stream
@@ -159,12 +159,12 @@ impl WatchStream {
                 return Poll::Ready(Some(Ok(Event::CaughtUp)));
             }
             let mut inbox = self.inbox.lock();
-            let Some((awaited, reply)) = inbox.arrived.pop_front() else {
+            let Some((awaited, response)) = inbox.arrived.pop_front() else {
                 inbox.waker = Some(context.waker().clone());
                 return Poll::Pending;
             };
             drop(inbox);
-            if let item @ Some(_) = self.on_arrived(awaited, reply) {
+            if let item @ Some(_) = self.on_arrived(awaited, response) {
                 return Poll::Ready(item);
             }
         }
@@ -211,9 +211,9 @@ impl WatchStream {
     fn deliver_to_inbox(&self, awaited: Awaited, wait: Wait) {
         let inbox = Arc::downgrade(&self.inbox);
         spawn(async move {
-            let reply = wait.await;
+            let response = wait.await;
             let Some(inbox) = inbox.upgrade() else { return };
-            inbox.lock().arrived.push_back((awaited, reply));
+            inbox.lock().arrived.push_back((awaited, response));
             let waker = inbox.lock().waker.take();
             if let Some(waker) = waker {
                 waker.wake();
@@ -306,7 +306,7 @@ impl WatchStream {
             "{} large responses may arrive",
             self.large_in_flight
         );
-        self.deliver_to_inbox(Awaited::Reply { feed: id, range, is_long_poll }, wait);
+        self.deliver_to_inbox(Awaited::Response { feed: id, range, is_long_poll }, wait);
     }
 
     /// Replaces the feeds that overlap `range` with one feed for exactly that range, and with feeds for any
@@ -332,26 +332,26 @@ impl WatchStream {
         }
     }
 
-    // --- replies
+    // --- responses
 
-    fn on_arrived(&mut self, awaited: Awaited, reply: Reply) -> Option<Item> {
+    fn on_arrived(&mut self, awaited: Awaited, response: Response) -> Option<Item> {
         debug_assert!(self.batch.is_none(), "the events of the previous response must be yielded first");
-        match (awaited, reply) {
+        match (awaited, response) {
             (Awaited::Progress, _) => std::mem::take(&mut self.has_moved).then_some(Ok(Event::Progress)),
             (Awaited::Pause(feed), _) => {
                 self.queue(feed);
                 None
             }
-            (Awaited::Reply { feed, range, is_long_poll }, reply) => {
+            (Awaited::Response { feed, range, is_long_poll }, response) => {
                 self.large_in_flight -= usize::from(!is_long_poll);
-                match reply.outcome().map(Reply::into_leader_reply) {
-                    Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
+                match response.outcome().map(Response::into_leader_response) {
+                    Ok(Ok(LeaderResponse::Changes(response))) => self.on_response(feed, range, *response),
                     // The shard has just started recording, its leader's tenure has ended, or a range lookup has
                     // completed. In each case the request should simply be sent again.
                     Ok(_) => self.on_failure(
                         feed,
                         is_long_poll,
-                        Reply::Refused(Refusal::NotLeader { leader: None }),
+                        Response::Rejected(Rejection::NotLeader { leader: None }),
                     ),
                     Err(failure) => self.on_failure(feed, is_long_poll, failure),
                 }
@@ -359,18 +359,18 @@ impl WatchStream {
         }
     }
 
-    fn on_reply(
+    fn on_response(
         &mut self,
         id: FeedId,
         requested: KeyRange,
-        ChangesReply { origin, version, found }: ChangesReply,
+        ChangesResponse { origin, version, found }: ChangesResponse,
     ) -> Option<Item> {
         if self.cursor.origin != 0 && self.cursor.origin != origin {
             let reason = "the cursor belongs to another cluster: watch without it";
             return self.fail(ReadError::Refused(reason.into()));
         }
         if !is_valid_response(&found, &requested) {
-            return self.on_failure(id, false, Reply::MISMATCHED);
+            return self.on_failure(id, false, Response::MISMATCHED);
         }
         let with_rows = self.with_rows;
         let feed = self.feeds.get_mut(&id.start).filter(|feed| feed.number == id.number)?;
@@ -402,7 +402,7 @@ impl WatchStream {
                     _ => (Bytes::new(), false),
                 };
                 feed.is_fresh |= !has_more && requested == feed.range;
-                feed.may_long_poll = !has_more && records.len() < SHORT_REPLY_BYTES / 2;
+                feed.may_long_poll = !has_more && records.len() < SHORT_RESPONSE_BYTES / 2;
                 self.batch =
                     Some(PollResponse { feed: id, range: requested, records, yielded: 0, through: version });
                 return None;
@@ -415,14 +415,14 @@ impl WatchStream {
     }
 
     /// Schedules a retry for a failed request, or ends the stream if a retry cannot help.
-    fn on_failure(&mut self, id: FeedId, was_long_poll: bool, failure: Reply) -> Option<Item> {
+    fn on_failure(&mut self, id: FeedId, was_long_poll: bool, failure: Response) -> Option<Item> {
         let port = self.caller.port.clone();
         let timeout_ns = self.caller.timeout_ns;
         let now = self.caller.port.now();
         let feed = self.feed(&id)?;
         let (since, tries) = feed.failing.unwrap_or((now, 0));
         // If there is no room for another parked poll, fall back to polling once a second.
-        let is_at_poll_limit = was_long_poll && failure == Reply::busy(BusyReason::Requests);
+        let is_at_poll_limit = was_long_poll && failure == Response::busy(BusyReason::Requests);
         feed.failing = Some((since, tries + 1));
         feed.may_long_poll = feed.may_long_poll && !is_at_poll_limit;
         let refreshed = port.refresh_route(&Position::At(id.start.clone()), failure, self.caller.deadline());

@@ -425,7 +425,7 @@ impl Core {
     fn step_replicas(&mut self, now: Nanos, effects: &mut Effects) {
         let cx = &mut self.shared.at(now, effects);
         let output = &mut self.output;
-        backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
+        backpressure::reject_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
         cx.multi.collect(now, output, &mut EncodingSink { wal: cx.wal, outbox: cx.outbox });
 
         // Publish the new views before anything else leaves. A writer that gets its response must be able to read

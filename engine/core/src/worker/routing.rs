@@ -31,13 +31,13 @@ use super::replicas::repairs;
 use crate::expiry::LeaderSweeps;
 use crate::metrics::{CoreMetrics, add, set};
 use crate::op::Envelope;
-use crate::op::{Op, OpClass, Reply};
+use crate::op::{Op, OpClass, Response};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::seam::{BackgroundTask, Misrouted, SHARED_COMMAND_BYTES_MAX};
 use crate::tuning::CoreMemory;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
+use floe_shard::request::{BusyReason, Rejection, RequestId, UnknownReason};
 use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(crate) struct Router {
     replica_locations: ReplicaLocations,
     pub(crate) driver_host: DriverHost,
     /// The result of the agent's last report.
-    report_reply: Option<MetaResult>,
+    report_response: Option<MetaResult>,
     /// The core is shutting down, and accepts no new requests.
     is_closed: bool,
     /// The registry says that shards may have merged.
@@ -73,7 +73,7 @@ pub(crate) struct Router {
 struct DelayedResponse {
     origin: Origin,
     class: OpClass,
-    answer: Reply,
+    answer: Response,
 }
 
 impl Router {
@@ -91,7 +91,7 @@ impl Router {
         self.is_closed = true;
         self.release_delayed(Nanos::MAX, cx);
         for id in self.ids_where(|pending| pending.op.is_long_poll()) {
-            self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
+            self.finish(id, Response::Rejected(Rejection::NotLeader { leader: None }), cx);
         }
     }
 
@@ -109,8 +109,8 @@ impl Router {
         self.has_merges = has_merges;
     }
 
-    pub(crate) fn take_report_reply(&mut self) -> Option<MetaResult> {
-        self.report_reply.take()
+    pub(crate) fn take_report_response(&mut self) -> Option<MetaResult> {
+        self.report_response.take()
     }
 
     pub(crate) fn publish_metrics(&mut self, metrics: &CoreMetrics) {
@@ -132,7 +132,7 @@ impl Router {
     /// retried.
     pub(crate) fn peer_down(&mut self, peer: CoreAddr, cx: &mut Context) {
         for id in self.forwarded_to(peer) {
-            self.retry_or_finish(id, Reply::Unknown(UnknownReason::Disconnected), cx);
+            self.retry_or_finish(id, Response::Unknown(UnknownReason::Disconnected), cx);
         }
 
         // Drop the requests that the peer forwarded here, because their responses can no longer be delivered.
@@ -161,14 +161,14 @@ impl Router {
         op: Op,
         cx: &mut Context,
     ) {
-        if let Some(refusal) = self.rejection_reason(origin, deadline, &op, cx) {
-            return self.deliver(origin, op.class(), Reply::Refused(refusal), cx);
+        if let Some(rejection) = self.rejection_reason(origin, deadline, &op, cx) {
+            return self.deliver(origin, op.class(), Response::Rejected(rejection), cx);
         }
         // A request of this node has already tried the view, on its caller's thread or in the gateway.
         if let Origin::Peer(peer, _) = origin
-            && let Some(reply) = self.view_responder.respond(peer, &op, cx)
+            && let Some(response) = self.view_responder.respond(peer, &op, cx)
         {
-            return self.deliver(origin, op.class(), reply, cx);
+            return self.deliver(origin, op.class(), response, cx);
         }
 
         let place = RequestState::Parked;
@@ -179,24 +179,24 @@ impl Router {
 
     /// Why a new request cannot be admitted, if it cannot.
     #[inline]
-    fn rejection_reason(&self, origin: Origin, deadline: Nanos, op: &Op, cx: &Context) -> Option<Refusal> {
+    fn rejection_reason(&self, origin: Origin, deadline: Nanos, op: &Op, cx: &Context) -> Option<Rejection> {
         if self.is_closed {
             return Some(match origin {
                 Origin::Local(_) | Origin::Agent => {
-                    Refusal::Unavailable { reason: "the node is shutting down".into() }
+                    Rejection::Unavailable { reason: "the node is shutting down".into() }
                 }
-                Origin::Peer(..) => Refusal::NotLeader { leader: None },
+                Origin::Peer(..) => Rejection::NotLeader { leader: None },
             });
         }
         if op.shard() == ShardId::META && op.class() == OpClass::Shard {
             let reason = "shard 0 is the meta shard, which serves only meta requests".into();
-            return Some(Refusal::BadCommand { reason });
+            return Some(Rejection::BadCommand { reason });
         }
         if deadline <= cx.now {
-            return Some(Refusal::DeadlinePassed);
+            return Some(Rejection::DeadlinePassed);
         }
         request_limits::exceeded_by(op, self.in_flight(), self.requests.bytes, &self.memory, cx)
-            .map(Refusal::Busy)
+            .map(Rejection::Busy)
     }
 
     /// Makes one attempt: submits the request to the local replica. If that rejects it, `on_answer` forwards or
@@ -239,7 +239,7 @@ impl Router {
             Op::Leader(..) | Op::Holder(..) | Op::Transact(..) | Op::Snapshot { .. } => {
                 return self.finish(
                     id,
-                    Reply::bad_command("this core does not serve this request".into()),
+                    Response::bad_command("this core does not serve this request".into()),
                     cx,
                 );
             }
@@ -249,12 +249,12 @@ impl Router {
         }
     }
 
-    /// Passes a meta request to the placement driver on this core, and parks it if there is no reply yet.
+    /// Passes a meta request to the placement driver on this core, and parks it if there is no response yet.
     fn submit_to_placement_driver(&mut self, id: RequestId, cx: &mut Context) {
         let Some(Pending { op: Op::Meta(request), .. }) = self.requests.get(id) else { return };
         let request = request.clone();
-        match self.driver_host.reply(&request, cx) {
-            Some(reply) => self.finish(id, reply.map_err(ControlError::refused).into(), cx),
+        match self.driver_host.respond(&request, cx) {
+            Some(response) => self.finish(id, response.map_err(ControlError::refused).into(), cx),
             None => self.park(id),
         }
         cx.effects.tasks.extend(self.driver_host.take_merges());
@@ -274,7 +274,7 @@ impl Router {
         if is_local && view.node != cx.config.me.node && cx.connections.reaches(view.node) {
             return self.forward(id, Some(view.node), cx);
         }
-        self.finish(id, Reply::Refused(Refusal::ViewGone), cx);
+        self.finish(id, Response::Rejected(Rejection::ViewGone), cx);
     }
 
     pub(crate) fn dispatch_answers(&mut self, answers: &mut Vec<(RequestId, Answer)>, cx: &mut Context) {
@@ -292,7 +292,7 @@ impl Router {
     pub(crate) fn on_answer(
         &mut self,
         id: RequestId,
-        answer: Reply,
+        answer: Response,
         from: Option<CoreAddr>,
         cx: &mut Context,
     ) {
@@ -322,47 +322,51 @@ impl Router {
         let is_meta = pending.op.class() == OpClass::Meta;
         let is_read = pending.op.is_read();
         let shard = pending.op.shard();
-        if let Reply::Refused(refusal) = &answer
-            && let Some(redirect) = ownership::successor_of(shard, refusal, self.has_merges, cx)
+        if let Response::Rejected(rejection) = &answer
+            && let Some(redirect) = ownership::successor_of(shard, rejection, self.has_merges, cx)
         {
             return self.finish(id, redirect, cx);
         }
 
         match answer {
-            Reply::Leader(_) if from.is_none() && LeaderSweeps::is_sweep_request(&pending.op) => {
+            Response::Leader(_) if from.is_none() && LeaderSweeps::is_sweep_request(&pending.op) => {
                 self.start_sweep(id, cx)
             }
             // The linearizable read has confirmed that this core leads the meta shard.
-            Reply::Value(_) if is_meta => self.submit_to_placement_driver(id, cx),
+            Response::Value(_) if is_meta => self.submit_to_placement_driver(id, cx),
             // Try other nodes instead of waiting. That replica may have been removed long ago, and only the
             // placement driver can tell it so.
-            Reply::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
+            Response::Rejected(Rejection::NotLeader { leader: None }) if is_local && is_meta => {
                 self.forward_to_any_replica(id, ShardId::META, from, cx);
             }
             // A follower read stays here. The local replica will soon find a leader to ask for the read index, or
             // get that leader's response.
-            Reply::Refused(Refusal::NotLeader { .. }) if is_local && is_follower_read => self.park(id),
-            Reply::Refused(Refusal::NotLeader { leader }) if is_local => self.forward(id, leader, cx),
-            Reply::Refused(Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard }) if is_local => {
+            Response::Rejected(Rejection::NotLeader { .. }) if is_local && is_follower_read => self.park(id),
+            Response::Rejected(Rejection::NotLeader { leader }) if is_local => self.forward(id, leader, cx),
+            Response::Rejected(Rejection::NoSuchShard { shard } | Rejection::AskAnother { shard })
+                if is_local =>
+            {
                 if self.shard_exists(shard, cx) {
                     self.forward_to_any_replica(id, shard, from, cx);
                 } else {
-                    self.finish(id, Reply::Refused(Refusal::NoSuchShard { shard }), cx);
+                    self.finish(id, Response::Rejected(Rejection::NoSuchShard { shard }), cx);
                 }
             }
             // Only the leader lets a read wait for a lock, so send it there.
-            Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => self.forward(id, leader, cx),
+            Response::Rejected(Rejection::Locked { leader }) if is_local && is_read => {
+                self.forward(id, leader, cx)
+            }
             // A new leader has overwritten the entry, so the write had no effect and can be retried.
-            Reply::Refused(Refusal::Overwritten) if is_local => self.park(id),
+            Response::Rejected(Rejection::Overwritten) if is_local => self.park(id),
             // A leadership transfer is in progress, and the next leader can take the request shortly.
-            Reply::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => {
+            Response::Rejected(Rejection::Busy(BusyReason::Transfer)) if !is_transfer => {
                 if is_local {
                     self.park(id);
                 } else {
-                    self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
+                    self.finish(id, Response::Rejected(Rejection::NotLeader { leader: None }), cx);
                 }
             }
-            Reply::Unknown(reason) => self.retry_or_finish(id, Reply::Unknown(reason), cx),
+            Response::Unknown(reason) => self.retry_or_finish(id, Response::Unknown(reason), cx),
             answer => self.finish(id, answer, cx),
         }
     }
@@ -371,27 +375,27 @@ impl Router {
     fn start_sweep(&mut self, id: RequestId, cx: &mut Context) {
         match self.requests.get(id).and_then(|pending| self.sweeps.start(id, &pending.op)) {
             Some(task) => cx.effects.tasks.push(BackgroundTask::Expiry(task)),
-            None => self.finish(id, Reply::busy(BusyReason::Requests), cx),
+            None => self.finish(id, Response::busy(BusyReason::Requests), cx),
         }
     }
 
-    /// Handles a reply that arrived in a control frame. Its id may belong to an op of another class, so the class
+    /// Handles a response that arrived in a control frame. Its id may belong to an op of another class, so the class
     /// must match too.
-    pub(crate) fn on_reply(
+    pub(crate) fn on_control_response(
         &mut self,
         id: RequestId,
         from: CoreAddr,
         class: OpClass,
-        reply: Reply,
+        response: Response,
         cx: &mut Context,
     ) {
         let Some(pending) = self.requests.get(id) else { return };
         if pending.op.class() != class || pending.place != RequestState::Forwarded(from) {
             return;
         }
-        match reply {
-            Reply::Unknown(_) => self.retry_or_finish(id, reply, cx),
-            reply => self.on_answer(id, reply, Some(from), cx),
+        match response {
+            Response::Unknown(_) => self.retry_or_finish(id, response, cx),
+            response => self.on_answer(id, response, Some(from), cx),
         }
     }
 
@@ -414,9 +418,9 @@ impl Router {
         let bytes_max = cx.config.send_queue_bytes_max;
         if (op.class() == OpClass::Shard || op.command().is_some())
             && op.size() > UNRESERVED_BYTES_MAX
-            && let Err(refusal) = cx.connections.reserve(peer, op.size(), bytes_max)
+            && let Err(rejection) = cx.connections.reserve(peer, op.size(), bytes_max)
         {
-            return self.finish(id, Reply::Refused(refusal), cx);
+            return self.finish(id, Response::Rejected(rejection), cx);
         }
 
         pending.place = RequestState::Forwarded(peer);
@@ -484,8 +488,8 @@ impl Router {
     /// Retries all parked requests, and answers the TTL sweeps that have finished. Called during housekeeping.
     pub(crate) fn unpark_all(&mut self, cx: &mut Context) {
         let is_pending = |id| self.requests.get(id).is_some();
-        for (id, reply) in self.sweeps.take_replies(&cx.config.metrics, is_pending) {
-            self.finish(id, reply, cx);
+        for (id, response) in self.sweeps.take_responses(&cx.config.metrics, is_pending) {
+            self.finish(id, response, cx);
         }
         for id in std::mem::take(&mut self.parked) {
             let Some(pending) = self.requests.get(id) else { continue };
@@ -494,7 +498,7 @@ impl Router {
             }
             if pending.park_until <= cx.now && cx.now < pending.deadline {
                 // The caller still has time to try another node.
-                self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
+                self.finish(id, Response::Rejected(Rejection::NotLeader { leader: None }), cx);
             } else {
                 self.attempt(id, cx);
             }
@@ -525,7 +529,7 @@ impl Router {
 
     /// Handles an unknown outcome. A local request without side effects is parked for a retry. Any other request
     /// ends with `answer`.
-    fn retry_or_finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
+    fn retry_or_finish(&mut self, id: RequestId, answer: Response, cx: &mut Context) {
         let Some(pending) = self.requests.get(id) else { return };
         if !pending.op.has_side_effects() && pending.origin.is_local() {
             self.park(id);
@@ -535,13 +539,14 @@ impl Router {
     }
 
     /// Removes a request and delivers its response.
-    pub(crate) fn finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
+    pub(crate) fn finish(&mut self, id: RequestId, answer: Response, cx: &mut Context) {
         let Some(Pending { origin, deadline, since, op, place, .. }) = self.requests.remove(id) else {
             return;
         };
-        let is_applied = matches!(answer, Reply::Written { .. } | Reply::Value(_));
+        let is_applied = matches!(answer, Response::Written { .. } | Response::Value(_));
         // A leader also proposes entries for cleanups, merges and the like, but only a command has a version.
-        let answer = if answer.version().is_some() && !op.has_side_effects() { Reply::Done } else { answer };
+        let answer =
+            if answer.version().is_some() && !op.has_side_effects() { Response::Done } else { answer };
         // If the store or the WAL is under write pressure, delay the response to a write that was applied here.
         if is_applied
             && place == RequestState::Submitted
@@ -563,26 +568,28 @@ impl Router {
             (
                 Origin::Local(id),
                 request,
-                Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
+                Response::Rejected(
+                    rejection @ (Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }),
+                ),
             ) if request.class() == OpClass::Shard => {
-                cx.effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
+                cx.effects.misrouted.push((id, Misrouted { request, deadline, rejection }))
             }
             (origin, op, answer) => self.deliver(origin, op.class(), answer, cx),
         }
     }
 
-    fn deliver(&mut self, origin: Origin, class: OpClass, answer: Reply, cx: &mut Context) {
-        if matches!(answer, Reply::Refused(Refusal::Busy(_))) {
+    fn deliver(&mut self, origin: Origin, class: OpClass, answer: Response, cx: &mut Context) {
+        if matches!(answer, Response::Rejected(Rejection::Busy(_))) {
             add(&cx.config.metrics.busy, 1);
         }
         match origin {
             Origin::Local(id) => cx.effects.answers.push((id, answer)),
             Origin::Peer(peer, id) => {
-                cx.outbox.send_envelope(peer, Envelope::Response { id, class, reply: answer })
+                cx.outbox.send_envelope(peer, Envelope::Response { id, class, response: answer })
             }
             Origin::Agent => {
-                debug_assert!(self.report_reply.is_none(), "the agent has had two reports in flight");
-                self.report_reply = Some(answer.into_meta());
+                debug_assert!(self.report_response.is_none(), "the agent has had two reports in flight");
+                self.report_response = Some(answer.into_meta());
             }
         }
     }
@@ -600,9 +607,9 @@ impl Router {
             let may_be_applied =
                 !was_blocked && pending.place != RequestState::Parked && pending.op.has_side_effects();
             let answer = if may_be_applied {
-                Reply::Unknown(UnknownReason::DeadlinePassed)
+                Response::Unknown(UnknownReason::DeadlinePassed)
             } else {
-                Reply::Refused(Refusal::DeadlinePassed)
+                Response::Rejected(Rejection::DeadlinePassed)
             };
             if !was_blocked {
                 cx.multi.abandon(id);
@@ -618,9 +625,9 @@ impl Router {
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
             let answer = if pending.op.has_side_effects() && pending.place != RequestState::Parked {
-                Reply::Unknown(UnknownReason::ShuttingDown)
+                Response::Unknown(UnknownReason::ShuttingDown)
             } else {
-                Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
+                Response::Rejected(Rejection::Unavailable { reason: "the node is shutting down".into() })
             };
             self.deliver(pending.origin, pending.op.class(), answer, cx);
         }

@@ -5,7 +5,7 @@
 //!    nobody takes the rest, because the other nodes may be stopping too.
 //! 2. It trims a large WAL by saving snapshots, for up to [`TRIM_NS`], so that the next start has almost nothing to
 //!    replay. It skips this if saving would take longer than replaying, or if its disk is short of space or stalled.
-//! 3. The core stops accepting requests, and waits up to [`DRAIN_NS`] for those in flight. Its refusals make
+//! 3. The core stops accepting requests, and waits up to [`DRAIN_NS`] for those in flight. Its rejections make
 //!    callers and peers try another node.
 //! 4. After its last responses, the core sends each peer a *farewell*, which says that all other requests from that
 //!    peer were rejected. So even a request that is in transit on a closing connection has a known outcome. A peer

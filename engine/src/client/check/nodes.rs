@@ -2,7 +2,7 @@
 
 use crate::client::{Backend, Client};
 use crate::error::ClusterError;
-use floe_core::protocol::control::check::{CheckReply, CheckStep};
+use floe_core::protocol::control::check::{CheckResponse, CheckStep};
 use floe_os::clock;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -41,7 +41,7 @@ impl<'a> CheckedNodes<'a> {
     pub fn ask(
         &mut self,
         steps: impl Iterator<Item = (u64, CheckStep)>,
-    ) -> Result<BTreeMap<u64, CheckReply>, ClusterError> {
+    ) -> Result<BTreeMap<u64, CheckResponse>, ClusterError> {
         let connector = self.client.connector()?;
         let ask = &|node: u64, step| match &self.client.backend {
             Backend::Node(shared) if shared.node.0 == node => shared
@@ -72,14 +72,14 @@ impl<'a> CheckedNodes<'a> {
                     .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
             ))
         })?;
-        let mut replies = BTreeMap::new();
+        let mut responses = BTreeMap::new();
         for (node, outcome) in outcomes {
             match outcome {
-                Ok(reply) => _ = replies.insert(node, reply),
+                Ok(response) => _ = responses.insert(node, response),
                 Err(denied @ ClusterError::Denied(_)) => return Err(denied),
                 Err(error) => _ = self.failed.insert(node, error.to_string()),
             }
         }
-        Ok(replies)
+        Ok(responses)
     }
 }

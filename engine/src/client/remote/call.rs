@@ -6,13 +6,13 @@
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
 use bytes::Bytes;
-use floe_core::op::{HolderRequest, Op, OpClass, Reply};
-use floe_core::protocol::codec::{PlainAnswer, PlainRequest, UnlockedGet};
+use floe_core::op::{HolderRequest, Op, OpClass, Response};
+use floe_core::protocol::codec::{PlainRequest, PlainResponse, UnlockedGet};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::transaction::SmallBytes;
-use floe_shard::{Consistency, Refusal, ShardId};
+use floe_shard::{Consistency, Rejection, ShardId};
 use std::sync::Arc;
 
 /// The maximum number of buffers that are kept for reuse, and the maximum capacity of each.
@@ -36,12 +36,12 @@ pub(super) struct PlainCall {
 
 /// A result that is ready to be delivered once no lock is held.
 pub(super) enum CallResult {
-    Succeeded(Arc<Completions>, u32, PlainAnswer),
+    Succeeded(Arc<Completions>, u32, PlainResponse),
     /// Any other result of a plain call.
-    Ended(Arc<Completions>, u32, Box<Reply>),
+    Ended(Arc<Completions>, u32, Box<Response>),
     /// A plain call was sent to the wrong shard, and has to be routed again.
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
-    Answer(Arc<Slot>, Box<Reply>),
+    Answer(Arc<Slot>, Box<Response>),
 }
 
 impl Call {
@@ -88,18 +88,18 @@ impl Call {
     }
 
     /// Whether a correct node could give this response.
-    pub(super) fn accepts(&self, answer: &Reply) -> bool {
+    pub(super) fn accepts(&self, answer: &Response) -> bool {
         match self {
-            // The payload matters only if a command wants a reply, and no plain one does.
+            // The payload matters only if a command wants a response, and no plain one does.
             Self::Plain(call) => Op::from(call.request.with(Bytes::new())).accepts(answer),
             Self::Op(request, _) => request.accepts(answer),
         }
     }
 
     /// Whether this is a plain call, and the response is a success of the matching kind.
-    pub(super) fn is_matching_success(&self, answer: &PlainAnswer) -> bool {
+    pub(super) fn is_matching_success(&self, answer: &PlainResponse) -> bool {
         let Self::Plain(call) = self else { return false };
-        matches!(call.request, PlainRequest::Get { .. }) == matches!(answer, PlainAnswer::Value(_))
+        matches!(call.request, PlainRequest::Get { .. }) == matches!(answer, PlainResponse::Value(_))
     }
 
     /// The key, if this is a transaction's get whose response may be a short row, which does not repeat the key.
@@ -110,14 +110,16 @@ impl Call {
 
     /// Completes the call with a response. A plain call with an outdated route is handed back for rerouting, and
     /// keeps its `deadline`.
-    pub(super) fn end(self, answer: Reply, deadline: Nanos) -> CallResult {
+    pub(super) fn end(self, answer: Response, deadline: Nanos) -> CallResult {
         match (self, answer) {
             (
                 Self::Plain(PlainCall { request, payload, block, place }),
-                Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
+                Response::Rejected(
+                    rejection @ (Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }),
+                ),
             ) => {
                 let request = request.with(payload.into()).into();
-                CallResult::Misrouted(block, place, Box::new(Misrouted { request, deadline, refusal }))
+                CallResult::Misrouted(block, place, Box::new(Misrouted { request, deadline, rejection }))
             }
             (Self::Plain(call), answer) => CallResult::Ended(call.block, call.place, Box::new(answer)),
             (Self::Op(_, slot), answer) => CallResult::Answer(slot, Box::new(answer)),

@@ -9,12 +9,13 @@ use crate::client::{Backend, Client};
 use crate::config::DriverKind;
 use crate::error::ClusterError;
 use crate::tls::{Keyring, Tls, TlsStatus};
-use floe_core::placement::{ClusterStatus, ClusterVersion, MetaReply, MetaRequest, StuckOrder};
+use floe_core::placement::{ClusterStatus, ClusterVersion, MetaRequest, MetaResponse, StuckOrder};
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
-use floe_core::protocol::control::check::{CheckReply, CheckStep};
+use floe_core::protocol::control::check::{CheckResponse, CheckStep};
 use floe_core::protocol::control::node_metrics::NodeMetrics;
 use floe_core::protocol::control::{
-    CompactOrder, CompactionProgress, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
+    CompactOrder, CompactionProgress, ControlError, ControlRequest, ControlResponse, Notice, SettingStatus,
+    Tune,
 };
 use floe_core::protocol::control::{ContendedKey, HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
@@ -101,8 +102,8 @@ impl Connector {
     /// # Errors
     /// The same as for [`Connector::ask_status`].
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
-        let Ok(ControlReply::Tls(status)) = reply else { return Err(no_answer(endpoint)) };
+        let response = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
+        let Ok(ControlResponse::Tls(status)) = response else { return Err(no_answer(endpoint)) };
         Ok(status.map(TlsStatus::of))
     }
 
@@ -113,7 +114,7 @@ impl Connector {
     /// The same as for [`Connector::ask_status`].
     pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
-            Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
+            Ok(ControlResponse::LockedKeys(keys)) => Ok(keys),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -130,7 +131,7 @@ impl Connector {
         limit: Duration,
     ) -> Result<Vec<ContendedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::ContendedKeys, limit)? {
-            Ok(ControlReply::ContendedKeys(keys)) => Ok(keys),
+            Ok(ControlResponse::ContendedKeys(keys)) => Ok(keys),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -139,7 +140,7 @@ impl Connector {
     #[doc(hidden)]
     pub fn ask_load_metrics(&self, endpoint: &str, limit: Duration) -> Result<NodeMetrics, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Metrics, limit)? {
-            Ok(ControlReply::Metrics(metrics)) => Ok(*metrics),
+            Ok(ControlResponse::Metrics(metrics)) => Ok(*metrics),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -154,7 +155,7 @@ impl Connector {
         limit: Duration,
     ) -> Result<Option<HeldCheckpoints>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Checkpoints, limit)? {
-            Ok(ControlReply::Checkpoints(held)) => Ok(held),
+            Ok(ControlResponse::Checkpoints(held)) => Ok(held),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -169,7 +170,7 @@ impl Connector {
         limit: Duration,
     ) -> Result<Vec<(u64, Duration)>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Absent, limit)? {
-            Ok(ControlReply::Absent(nodes)) => Ok(nodes),
+            Ok(ControlResponse::Absent(nodes)) => Ok(nodes),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -188,7 +189,7 @@ impl Connector {
     /// The same as for [`Connector::ask_status`].
     pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Driver, limit)? {
-            Ok(ControlReply::Driver(driver)) => Ok(Some(driver)),
+            Ok(ControlResponse::Driver(driver)) => Ok(Some(driver)),
             _ => Err(no_answer(endpoint)),
         }
     }
@@ -199,8 +200,8 @@ impl Connector {
     /// # Errors
     /// The same as for [`Connector::ask_status`].
     pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
-        let Ok(ControlReply::Notice(notice)) = reply else { return Err(no_answer(endpoint)) };
+        let response = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
+        let Ok(ControlResponse::Notice(notice)) = response else { return Err(no_answer(endpoint)) };
         Ok(notice)
     }
 
@@ -212,8 +213,8 @@ impl Connector {
     /// The node cannot be reached, does not respond within `limit`, or rejects the request. The message says why.
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
         let question = Info::ForgetStore { node: node.0 };
-        let reply = self.connect_blocking(endpoint, limit).and_then(|mut node| node.ask(&question));
-        match reply.map_err(|error| error.to_string())? {
+        let response = self.connect_blocking(endpoint, limit).and_then(|mut node| node.ask(&question));
+        match response.map_err(|error| error.to_string())? {
             Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),
             Info::Forgotten { refusal } => Err(refusal),
             _ => Err(LinkError::UnexpectedResponse.to_string()),
@@ -237,7 +238,7 @@ impl Connector {
             boot_epoch: hello.boot_epoch,
         };
         match self.ask_node(endpoint, request, limit).map_err(unanswered)? {
-            Ok(ControlReply::RecordStore) => Ok(()),
+            Ok(ControlResponse::RecordStore) => Ok(()),
             Ok(_) => Err(mismatched_response()),
             Err(error) => Err(error.into()),
         }
@@ -250,7 +251,7 @@ impl Connector {
     /// The node cannot be reached, or gets no response from the meta shard.
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
-            MetaReply::Status(status) => Ok(status),
+            MetaResponse::Status(status) => Ok(status),
             _ => Err(unanswered(no_answer(endpoint))),
         }
     }
@@ -261,7 +262,7 @@ impl Connector {
     /// The same as for `Admin::stuck_orders` and for [`Connector::ask_cluster`].
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
-            MetaReply::Stuck(orders) => Ok(orders),
+            MetaResponse::Stuck(orders) => Ok(orders),
             _ => Err(unanswered(no_answer(endpoint))),
         }
     }
@@ -272,10 +273,10 @@ impl Connector {
         endpoint: &str,
         meta_request: &MetaRequest,
         limit: Duration,
-    ) -> Result<MetaReply, ClusterError> {
+    ) -> Result<MetaResponse, ClusterError> {
         let request = ControlRequest::Meta(meta_request.clone());
         match self.ask_node(endpoint, request, limit).map_err(unanswered)?? {
-            ControlReply::Meta(reply) => Ok(reply),
+            ControlResponse::Meta(response) => Ok(response),
             _ => Err(mismatched_response()),
         }
     }
@@ -287,9 +288,9 @@ impl Connector {
         id: u128,
         step: CheckStep,
         limit: Duration,
-    ) -> Result<CheckReply, ClusterError> {
+    ) -> Result<CheckResponse, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Check(id, step), limit).map_err(unanswered)?? {
-            ControlReply::Check(reply) => Ok(reply),
+            ControlResponse::Check(response) => Ok(response),
             _ => Err(mismatched_response()),
         }
     }
@@ -302,7 +303,7 @@ impl Connector {
         limit: Duration,
     ) -> Result<CompactionProgress, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Compact(order), limit).map_err(unanswered)?? {
-            ControlReply::Compact(reply) => Ok(reply),
+            ControlResponse::Compact(response) => Ok(response),
             _ => Err(mismatched_response()),
         }
     }
@@ -317,8 +318,8 @@ impl Connector {
         changes: &[(&str, &str)],
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
-        let reply = self.ask_node(endpoint, tune(changes, true), limit);
-        settings_in(reply.map_err(|error| error.reason())?).map_err(|error| error.to_string())
+        let response = self.ask_node(endpoint, tune(changes, true), limit);
+        settings_in(response.map_err(|error| error.reason())?).map_err(|error| error.to_string())
     }
 
     /// Has one node call [`Engine::tune`](crate::Engine::tune), and returns its settings afterwards.
@@ -332,10 +333,10 @@ impl Connector {
         changes: &[(&str, &str)],
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
-        let reply = self.ask_node(endpoint, tune(changes, false), limit);
-        let reply =
-            reply.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?;
-        settings_in(reply).map_err(|error| error.to_string())
+        let response = self.ask_node(endpoint, tune(changes, false), limit);
+        let response =
+            response.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?;
+        settings_in(response).map_err(|error| error.to_string())
     }
 
     /// Like [`Connector::ask_to_tune`], but with a typed error.
@@ -354,9 +355,9 @@ fn tune(changes: &[(&str, &str)], is_dry_run: bool) -> ControlRequest {
     ControlRequest::Tune(Tune { changes, is_dry_run })
 }
 
-fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {
-    match reply {
-        Ok(ControlReply::Tune(settings)) => settings.map_err(ClusterError::Refused),
+fn settings_in(response: Result<ControlResponse, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {
+    match response {
+        Ok(ControlResponse::Tune(settings)) => settings.map_err(ClusterError::Refused),
         Ok(_) => Err(mismatched_response()),
         Err(error) => Err(error.into()),
     }

@@ -4,7 +4,7 @@
 
 use crate::session::frames::FrameError;
 use crate::tls::TlsError;
-use crate::transport::{DialError, RefusalCode, is_closed_by_peer};
+use crate::transport::{DialError, RejectionCode, is_closed_by_peer};
 use floe_core::placement::recovery::{LOST_NODE_TEXT, lost_node_message};
 use floe_shard::{BadDescriptor, NodeId};
 use std::io;
@@ -79,7 +79,7 @@ impl LinkError {
     pub(super) fn is_rejection(&self) -> bool {
         matches!(
             self,
-            Self::Dial(DialError::Refused(RefusalCode::ManyClients, _) | DialError::Tls(_))
+            Self::Dial(DialError::Refused(RejectionCode::ManyClients, _) | DialError::Tls(_))
                 | Self::Frame(FrameError::Tls(_))
         )
     }
@@ -146,7 +146,7 @@ fn advice(failures: &[(String, String)]) -> &'static str {
 }
 
 fn is_full(reason: &str) -> bool {
-    reason.contains(&format!("{:?}", RefusalCode::ManyClients))
+    reason.contains(&format!("{:?}", RejectionCode::ManyClients))
 }
 
 fn is_about_tls(reason: &str) -> bool {

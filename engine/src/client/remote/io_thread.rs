@@ -463,7 +463,7 @@ impl IoThread {
                         drop(table);
                         deliver(done);
                     }
-                    message @ (ControlMessage::Reply(..) | ControlMessage::Farewell) => {
+                    message @ (ControlMessage::Response(..) | ControlMessage::Farewell) => {
                         let done = self.inner.table.lock().on_control(link_id, message);
                         deliver(done);
                     }

@@ -11,7 +11,7 @@ use floe_core::routing::routing_table::RoutingTable;
 use floe_os::clock;
 use floe_os::sys::poll::EventFd;
 use floe_raft::Nanos;
-use floe_shard::request::Refusal;
+use floe_shard::request::Rejection;
 use parking_lot::{Condvar, Mutex};
 use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
@@ -103,10 +103,10 @@ impl ClientLane {
         size: usize,
         parks: bool,
         add: impl FnOnce(&mut RequestTable) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, Rejection> {
         let mut table = self.0.table.lock();
         let lookups = Tally { calls: table.lookups.len(), bytes: table.lookups.bytes() };
-        table.usage.check_room(size, parks, lookups).map_err(Refusal::Busy)?;
+        table.usage.check_room(size, parks, lookups).map_err(Rejection::Busy)?;
         let added = add(&mut table);
         let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);

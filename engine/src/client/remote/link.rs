@@ -11,7 +11,7 @@ use bytes::Bytes;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::listing::{Listing, Lookup};
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse};
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl Connector {
         endpoint: &str,
         request: ControlRequest,
         limit: Duration,
-    ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
+    ) -> Result<Result<ControlResponse, ControlError>, ConnectError> {
         self.connect_blocking(endpoint, limit)
             .and_then(|node| node.request(request))
             .map_err(failure_at(endpoint))
@@ -86,13 +86,13 @@ impl BlockingConnection {
     pub(super) fn request(
         mut self,
         request: ControlRequest,
-    ) -> Result<Result<ControlReply, ControlError>, LinkError> {
+    ) -> Result<Result<ControlResponse, ControlError>, LinkError> {
         let remaining_ns = self.limit.as_nanos().try_into().unwrap_or(u64::MAX);
         self.send(ControlMessage::Request { id: 1, remaining_ns, request }.encode())?;
-        let ControlMessage::Reply(_, reply) = self.receive_control()? else {
+        let ControlMessage::Response(_, response) = self.receive_control()? else {
             return Err(LinkError::UnexpectedResponse);
         };
-        Ok(reply)
+        Ok(response)
     }
 
     fn send(&self, frame: Option<Vec<u8>>) -> Result<(), LinkError> {

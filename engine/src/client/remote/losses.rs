@@ -17,7 +17,7 @@ use super::error::LinkError;
 use super::link::BlockingConnection;
 use crate::transport::{self, Hello};
 use floe_core::placement::recovery::Losses;
-use floe_core::protocol::control::{ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlRequest, ControlResponse};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,7 +42,7 @@ impl Connector {
         }
         let node = BlockingConnection::over(channel, hello, REQUEST_TIMEOUT).ok()?;
         match node.request(ControlRequest::Losses(own.into())) {
-            Ok(Ok(ControlReply::Losses(losses))) => Some((hello.node, *losses)),
+            Ok(Ok(ControlResponse::Losses(losses))) => Some((hello.node, *losses)),
             _ => None,
         }
     }

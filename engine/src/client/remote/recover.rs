@@ -11,10 +11,10 @@ use crate::client::cluster::mismatched_response;
 use crate::error::ClusterError;
 use floe_core::key_text::escape;
 use floe_core::placement::recovery::{
-    Recoverer, RecoveryError, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, RecoveryStep,
+    Recoverer, RecoveryError, RecoveryOptions, RecoveryPlan, RecoveryRequest, RecoveryResponse, RecoveryStep,
     Survey, SurveyPage,
 };
-use floe_core::protocol::control::{ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlRequest, ControlResponse};
 use floe_os::clock;
 
 /// The timeout for one request to a survivor, and for the probe that checks whether a lost node is still running.
@@ -224,7 +224,7 @@ impl<'a> RecoveryRun<'a> {
                 plan_to_execute,
                 skipped: replicas.len() as u64,
             });
-            let RecoveryReply::Survey(mut page, is_last) =
+            let RecoveryResponse::Survey(mut page, is_last) =
                 self.ask(&address, &request).map_err(unreachable_survivor(node))?
             else {
                 return Err(mismatched_response());
@@ -245,14 +245,14 @@ impl<'a> RecoveryRun<'a> {
         }
     }
 
-    fn ask(&self, address: &str, request: &RecoveryRequest) -> Result<RecoveryReply, ClusterError> {
+    fn ask(&self, address: &str, request: &RecoveryRequest) -> Result<RecoveryResponse, ClusterError> {
         let began = clock::now();
         while Duration::from_nanos(clock::now() - began) < REQUEST_TIMEOUT {
-            let reply =
+            let response =
                 self.connector.ask_node(address, ControlRequest::Recover(request.clone()), REQUEST_TIMEOUT);
-            match reply.map_err(unanswered)? {
-                Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(RETRY_INTERVAL),
-                Ok(ControlReply::Recover(reply)) => return Ok(reply),
+            match response.map_err(unanswered)? {
+                Ok(ControlResponse::Recover(RecoveryResponse::NotYet)) => sleep(RETRY_INTERVAL),
+                Ok(ControlResponse::Recover(response)) => return Ok(response),
                 Ok(_) => return Err(mismatched_response()),
                 Err(error) => return Err(error.into()),
             }

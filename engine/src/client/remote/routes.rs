@@ -22,14 +22,14 @@ use super::usage::Usage;
 use crate::mailbox::completions::CompletionAllocator;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::op::{Envelope, NODE_STOPPED, Op, OpClass, Reply};
-use floe_core::protocol::codec::{ClientMessage, PlainAnswer, UnlockedGet};
+use floe_core::op::{Envelope, NODE_STOPPED, Op, OpClass, Response};
+use floe_core::protocol::codec::{ClientMessage, PlainResponse, UnlockedGet};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlResponse};
 use floe_core::routing::routing_table::Position;
 use floe_os::throttled;
 use floe_raft::Nanos;
-use floe_shard::{Descriptor, KeyRange, NodeId, Refusal, ReplicaPlace, ShardId, ShardMap, UnknownReason};
+use floe_shard::{Descriptor, KeyRange, NodeId, Rejection, ReplicaPlace, ShardId, ShardMap, UnknownReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ pub(super) struct PendingRequest {
     /// The connection on which it was last rejected or lost.
     avoid: Option<usize>,
     /// The last rejection, which guarantees that the request had no effect there.
-    refusal: Option<Box<Refusal>>,
+    rejection: Option<Box<Rejection>>,
 }
 
 impl PendingRequest {
@@ -121,7 +121,7 @@ impl RequestTable {
             deadline,
             state: SendState::Parked,
             avoid: None,
-            refusal: None,
+            rejection: None,
         });
         debug_assert_eq!(
             self.usage.calls(),
@@ -138,7 +138,7 @@ impl RequestTable {
         Some(pending)
     }
 
-    fn end(&mut self, id: u64, answer: Reply) -> Option<CallResult> {
+    fn end(&mut self, id: u64, answer: Response) -> Option<CallResult> {
         self.remove(id).map(|pending| pending.call.end(answer, pending.deadline))
     }
 
@@ -296,7 +296,7 @@ impl RequestTable {
     fn lose(&mut self, id: u64, link_id: usize) -> Option<CallResult> {
         let pending = self.requests.get_mut(id)?;
         if pending.state == SendState::Sent(link_id) && pending.call.changes_something() {
-            return self.end(id, Reply::Unknown(UnknownReason::Disconnected));
+            return self.end(id, Response::Unknown(UnknownReason::Disconnected));
         }
         pending.avoid = Some(link_id);
         self.route(id);
@@ -334,10 +334,11 @@ impl RequestTable {
                         done.push(CallResult::Succeeded(call.block, call.place, answer));
                     }
                 }
-                ClientMessage::UnlockedAnswer { id, row, age_ns } => {
+                ClientMessage::UnlockedResponse { id, row, age_ns } => {
                     let key = self.requests.get(id).and_then(|pending| pending.call.unlocked_key());
-                    let reply = key.map_or(Reply::MISMATCHED, |key| Reply::unlocked_row(key, row, age_ns));
-                    done.extend(self.on_answer(link_id, id, reply));
+                    let response =
+                        key.map_or(Response::MISMATCHED, |key| Response::unlocked_row(key, row, age_ns));
+                    done.extend(self.on_answer(link_id, id, response));
                 }
                 other => done
                     .extend(other.into_envelope().and_then(|envelope| self.on_envelope(link_id, envelope))),
@@ -347,7 +348,7 @@ impl RequestTable {
     }
 
     /// Whether this is a successful response to a plain call that was last sent on this connection.
-    fn is_success(&self, link_id: usize, id: u64, answer: &PlainAnswer) -> bool {
+    fn is_success(&self, link_id: usize, id: u64, answer: &PlainResponse) -> bool {
         self.requests.get(id).is_some_and(|pending| {
             pending.state == SendState::Sent(link_id) && pending.call.is_matching_success(answer)
         })
@@ -358,38 +359,38 @@ impl RequestTable {
         if message == ControlMessage::Farewell {
             self.on_farewell(link_id);
         }
-        let ControlMessage::Reply(id, reply) = message else { return None };
-        let reply = reply.and_then(|reply| match reply {
-            ControlReply::Meta(reply) => Ok(reply),
+        let ControlMessage::Response(id, response) = message else { return None };
+        let response = response.and_then(|response| match response {
+            ControlResponse::Meta(response) => Ok(response),
             _ => Err(ControlError::Unanswered(LinkError::UnexpectedResponse.to_string())),
         });
         self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Meta)?;
-        self.on_answer(link_id, id, reply.into())
+        self.on_answer(link_id, id, response.into())
     }
 
     /// Processes a response, unless it has come in the wrong kind of frame, and returns the result for the caller.
     pub(super) fn on_envelope(&mut self, link_id: usize, envelope: Envelope) -> Option<CallResult> {
-        let Envelope::Response { id, class, reply } = envelope else { return None };
+        let Envelope::Response { id, class, response } = envelope else { return None };
         self.requests.get(id).filter(|pending| class == OpClass::Shard || pending.call.class() == class)?;
-        self.on_answer(link_id, id, reply)
+        self.on_answer(link_id, id, response)
     }
 
     /// Processes a response. Returns the result for the caller, or `None` if the response is stale or the request
     /// will be retried elsewhere.
-    fn on_answer(&mut self, link_id: usize, id: u64, answer: Reply) -> Option<CallResult> {
+    fn on_answer(&mut self, link_id: usize, id: u64, answer: Response) -> Option<CallResult> {
         let pending =
             self.requests.get_mut(id).filter(|pending| pending.state == SendState::Sent(link_id))?;
         let answer = match answer {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
-            Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
+            Response::Rejected(rejection @ (Rejection::Unavailable { .. } | Rejection::NotLeader { .. })) => {
                 pending.avoid = Some(link_id);
                 // `NotLeader` is not remembered. If no node finds a leader, the request fails with a timeout.
-                pending.refusal = match refusal {
+                pending.rejection = match rejection {
                     // This text says that retrying is useless, which is true only for a client embedded in the node.
-                    Refusal::Unavailable { reason } if reason == NODE_STOPPED => {
-                        Some(Refusal::Unavailable { reason: "the node has shut down".into() }.into())
+                    Rejection::Unavailable { reason } if reason == NODE_STOPPED => {
+                        Some(Rejection::Unavailable { reason: "the node has shut down".into() }.into())
                     }
-                    other => matches!(other, Refusal::Unavailable { .. }).then(|| other.into()),
+                    other => matches!(other, Rejection::Unavailable { .. }).then(|| other.into()),
                 };
                 // Park the request until the next tick. If this is the only node, it would otherwise be asked again
                 // in a tight loop.
@@ -398,7 +399,7 @@ impl RequestTable {
                 return None;
             }
             // A nearby replica was too stale, so retry once elsewhere, which is normally the leader.
-            Reply::Refused(Refusal::TooStale { .. })
+            Response::Rejected(Rejection::TooStale { .. })
                 if pending.avoid.is_none()
                     && let Some(shard) = pending.call.shard()
                     && let Some(leader) = self.leaders.get(shard)
@@ -408,7 +409,7 @@ impl RequestTable {
                 self.has_parked = true;
                 return None;
             }
-            Reply::Unknown(_) if !pending.call.changes_something() => {
+            Response::Unknown(_) if !pending.call.changes_something() => {
                 pending.park_avoiding(link_id);
                 self.has_parked = true;
                 return None;
@@ -489,7 +490,7 @@ impl RequestTable {
         let late = self.requests.ids_of(is_late);
         let client_rejection = self.client_rejection().map(Box::new);
         let late = late.into_iter().filter_map(|id| self.remove(id)).map(|mut pending| {
-            pending.refusal = pending.refusal.or_else(|| client_rejection.clone());
+            pending.rejection = pending.rejection.or_else(|| client_rejection.clone());
             unanswered(pending)
         });
         let late = late.collect();
@@ -501,21 +502,21 @@ impl RequestTable {
     fn expire_lookups(&mut self, now: Nanos) -> Vec<CallResult> {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
-            let refusal = self.client_rejection().unwrap_or(Refusal::DeadlinePassed);
-            CallResult::Answer(waiter.slot, Box::new(Reply::Refused(refusal)))
+            let rejection = self.client_rejection().unwrap_or(Rejection::DeadlinePassed);
+            CallResult::Answer(waiter.slot, Box::new(Response::Rejected(rejection)))
         })
         .collect()
     }
 
     /// If no node is connected, and one has rejected the client because it is full or TLS failed, returns that
     /// reason.
-    fn client_rejection(&self) -> Option<Refusal> {
+    fn client_rejection(&self) -> Option<Rejection> {
         if self.links.iter().any(|link| link.is_up()) {
             return None;
         }
         let mut failures = self.links.iter().filter_map(|link| link.failure.as_ref());
         let reason = failures.find(|failure| failure.is_rejection())?.to_string();
-        Some(Refusal::Unavailable { reason })
+        Some(Rejection::Unavailable { reason })
     }
 
     /// Fails the pending requests, because the client is being dropped. Only the releases of snapshots continue, until
@@ -597,31 +598,31 @@ impl RequestTable {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| CallResult::Answer(slot, Box::new(Reply::Done))).collect())
+        Ok(done.into_iter().map(|slot| CallResult::Answer(slot, Box::new(Response::Done))).collect())
     }
 }
 
 /// Builds the result of a request that has timed out. Only a write that was sent has an unknown outcome.
 fn unanswered(pending: PendingRequest) -> CallResult {
     let answer = if pending.may_have_been_applied() {
-        Reply::Unknown(UnknownReason::DeadlinePassed)
+        Response::Unknown(UnknownReason::DeadlinePassed)
     } else {
-        Reply::Refused(pending.refusal.map_or(Refusal::DeadlinePassed, |refusal| *refusal))
+        Response::Rejected(pending.rejection.map_or(Rejection::DeadlinePassed, |rejection| *rejection))
     };
     pending.call.end(answer, pending.deadline)
 }
 
 /// Builds the result for a response that does not match its request. The outcome of a write is then unknown.
-fn bad_answer(pending: &PendingRequest) -> Reply {
+fn bad_answer(pending: &PendingRequest) -> Response {
     throttled!(
         WARN,
         "a node's response does not match the request; the node may be faulty",
         shard = pending.call.shard().map(|shard| shard.0)
     );
     if pending.call.changes_something() {
-        return Reply::Unknown(UnknownReason::BadAnswer);
+        return Response::Unknown(UnknownReason::BadAnswer);
     }
-    Reply::Refused(Refusal::Unavailable { reason: LinkError::UnexpectedResponse.to_string() })
+    Response::Rejected(Rejection::Unavailable { reason: LinkError::UnexpectedResponse.to_string() })
 }
 
 #[cfg(test)]

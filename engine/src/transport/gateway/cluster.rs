@@ -6,7 +6,7 @@ use super::{Gateway, Permit};
 use crate::dispatch::change;
 use crate::mailbox::Control;
 use floe_core::placement::recovery::Losses;
-use floe_core::placement::{Balance, Change, MemberState, MetaReply, MetaRequest};
+use floe_core::placement::{Balance, Change, MemberState, MetaRequest, MetaResponse};
 use floe_core::protocol::control::listing::Listing;
 use floe_core::protocol::control::{ControlError, MetaResult, Notice};
 use floe_core::routing::slot::{Slot, Wait};
@@ -31,7 +31,7 @@ impl Gateway {
         let Some(frame) = Listing::Members(self.members()).encode() else { return };
         for session in self.all_sessions().iter().filter(|session| numbers.contains(&session.number)) {
             match session.begin_info_request() {
-                Ok(()) => session.reply(Some(frame.clone())),
+                Ok(()) => session.respond(Some(frame.clone())),
                 Err(_) => session.close(),
             }
         }
@@ -43,12 +43,12 @@ impl Gateway {
         let cluster_state = &self.shared.cluster_state;
         match meta_request {
             MetaRequest::Gossip(node_infos, copy) => {
-                // A node that was drained gets a reply that tells it so, but its information is no longer trusted.
+                // A node that was drained gets a response that tells it so, but its information is no longer trusted.
                 if sender.is_none_or(|node| !cluster_state.is_gone(node)) {
                     cluster_state.merge_gossip(node_infos.clone(), copy.clone());
                 }
                 let (node_infos, copy) = cluster_state.outgoing_gossip();
-                Some(Ok(MetaReply::Gossip(node_infos, copy)))
+                Some(Ok(MetaResponse::Gossip(node_infos, copy)))
             }
             MetaRequest::Report(_) | MetaRequest::Load(_) => {
                 Some(Err(ControlError::Refused("only nodes report".into())))
@@ -88,7 +88,7 @@ impl Gateway {
             let evict = MetaRequest::ChangeAt(None, Change::Evict(node.0));
             change::ask(&self.shared, evict, deadline, slot.clone());
             let registry = match (Wait { slot, deadline }).wait().into_meta() {
-                Ok(MetaReply::Changed(registry)) => registry,
+                Ok(MetaResponse::Changed(registry)) => registry,
                 Err(ControlError::Refused(reason)) => return Err(ForgetError::Rejected(reason)),
                 _ if cluster_state.status(clock::now()).is_none() => {
                     cluster_state.forget_store(node);

@@ -10,7 +10,7 @@ use floe_core::op::Envelope;
 use floe_core::op::{Op, OpClass};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::control::ContendedKey;
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse};
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -31,7 +31,7 @@ impl ClientContext {
             ControlMessage::Transactions(messages) => {
                 return self.on_transactions(messages.into_iter().map(Envelope::from), began);
             }
-            ControlMessage::Reply(..)
+            ControlMessage::Response(..)
             | ControlMessage::Listing(_)
             | ControlMessage::Farewell
             | ControlMessage::Repair(_) => {
@@ -42,9 +42,9 @@ impl ClientContext {
         match session.begin_control(id, bytes) {
             Ok(ticket) => {
                 let deadline = clock::now() + remaining_ns.min(REMAINING_MAX_NS);
-                self.serve(request, deadline, move |reply| session.finish_control(ticket, reply));
+                self.serve(request, deadline, move |response| session.finish_control(ticket, response));
             }
-            Err(refusal) => session.refuse(id, OpClass::Meta, refusal),
+            Err(rejection) => session.reject(id, OpClass::Meta, rejection),
         }
         Ok(())
     }
@@ -72,13 +72,13 @@ impl ClientContext {
         self.gateway.read_unlocked(&self.session, reads.into_iter(), began)
     }
 
-    /// Checks the client's permissions, and then replies immediately or passes the request to a checker thread or
-    /// the placement driver. `done` receives the reply.
+    /// Checks the client's permissions, and then responds immediately or passes the request to a checker thread or
+    /// the placement driver. `done` receives the response.
     pub(super) fn serve(
         &self,
         request: ControlRequest,
         deadline: Nanos,
-        done: impl FnOnce(Result<ControlReply, ControlError>) + Send + 'static,
+        done: impl FnOnce(Result<ControlResponse, ControlError>) + Send + 'static,
     ) {
         let gateway = &self.gateway;
         let permit = self.permit.as_ref();
@@ -91,14 +91,14 @@ impl ClientContext {
             return done(Err(ControlError::refused(why)));
         }
 
-        let reply = match request {
+        let response = match request {
             ControlRequest::Notice => {
-                Ok(ControlReply::Notice(gateway.notice().or_else(|| gateway.problem_notice())))
+                Ok(ControlResponse::Notice(gateway.notice().or_else(|| gateway.problem_notice())))
             }
-            ControlRequest::Tls => Ok(ControlReply::Tls(gateway.tls_status().map(TlsStatus::into_info))),
-            ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
+            ControlRequest::Tls => Ok(ControlResponse::Tls(gateway.tls_status().map(TlsStatus::into_info))),
+            ControlRequest::Driver => Ok(ControlResponse::Driver(gateway.shared.driver)),
             ControlRequest::Checkpoints => {
-                Ok(ControlReply::Checkpoints(gateway.shared.cells.views.checkpoints.held(clock::now())))
+                Ok(ControlResponse::Checkpoints(gateway.shared.cells.views.checkpoints.held(clock::now())))
             }
             ControlRequest::LockedKeys => {
                 let mut keys =
@@ -107,21 +107,23 @@ impl ClientContext {
                 if let Some(service) = gateway.shared.transactions.get() {
                     service.explain_locks(&mut keys);
                 }
-                Ok(ControlReply::LockedKeys(keys))
+                Ok(ControlResponse::LockedKeys(keys))
             }
-            ControlRequest::ContendedKeys => Ok(ControlReply::ContendedKeys(contended_keys(gateway, permit))),
+            ControlRequest::ContendedKeys => {
+                Ok(ControlResponse::ContendedKeys(contended_keys(gateway, permit)))
+            }
             ControlRequest::Recover(request) => {
-                let reply = gateway.shared.cluster_state.serve_recovery(request, gateway.shared.cores);
-                reply.map(ControlReply::Recover).map_err(ControlError::refused)
+                let response = gateway.shared.cluster_state.serve_recovery(request, gateway.shared.cores);
+                response.map(ControlResponse::Recover).map_err(ControlError::refused)
             }
             ControlRequest::Losses(losses) => {
-                Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
+                Ok(ControlResponse::Losses(gateway.compare_losses(*losses, permit).into()))
             }
-            ControlRequest::Metrics => Ok(ControlReply::Metrics(gateway.node_metrics().into())),
-            ControlRequest::Absent => Ok(ControlReply::Absent(gateway.absent())),
+            ControlRequest::Metrics => Ok(ControlResponse::Metrics(gateway.node_metrics().into())),
+            ControlRequest::Absent => Ok(ControlResponse::Absent(gateway.absent())),
             ControlRequest::Check(id, step) => {
                 let cells = gateway.shared.cells.clone();
-                let serve = move || cells.checks.serve(id, step, clock::now).map(ControlReply::Check);
+                let serve = move || cells.checks.serve(id, step, clock::now).map(ControlResponse::Check);
                 let taken = gateway.checkers.run(move || done(serve().map_err(ControlError::refused)));
                 return taken.unwrap_or_else(|_| self.session.close());
             }
@@ -129,23 +131,25 @@ impl ClientContext {
                 let stores = Arc::clone(&gateway.stores);
                 let taken = gateway.status_threads.run(move || {
                     let recorded = stores.record_again(NodeId(node), store, boot_epoch);
-                    done(recorded.map(|()| ControlReply::RecordStore).map_err(ControlError::refused));
+                    done(recorded.map(|()| ControlResponse::RecordStore).map_err(ControlError::refused));
                 });
                 return taken.unwrap_or_else(|_| self.session.close());
             }
             ControlRequest::Compact(order) => {
-                let reply = gateway.shared.cells.compactions.serve(clock::now(), gateway.shared.cores, order);
-                reply.map(ControlReply::Compact).map_err(ControlError::refused)
+                let response =
+                    gateway.shared.cells.compactions.serve(clock::now(), gateway.shared.cores, order);
+                response.map(ControlResponse::Compact).map_err(ControlError::refused)
             }
             ControlRequest::Tune(tune) => {
-                Ok(ControlReply::Tune(gateway.tuner.serve(&tune).map_err(|error| error.to_string())))
+                Ok(ControlResponse::Tune(gateway.tuner.serve(&tune).map_err(|error| error.to_string())))
             }
             ControlRequest::Meta(request) => match gateway.intercept(&request, permit.and_then(Permit::node))
             {
-                Some(reply) => reply.map(ControlReply::Meta),
+                Some(response) => response.map(ControlResponse::Meta),
                 None => {
-                    let slot =
-                        Slot::calling(Box::new(|reply| done(reply.into_meta().map(ControlReply::Meta))));
+                    let slot = Slot::calling(Box::new(|response| {
+                        done(response.into_meta().map(ControlResponse::Meta))
+                    }));
                     return gateway.ask(Op::Meta(request.into()), deadline, slot);
                 }
             },
@@ -153,7 +157,7 @@ impl ClientContext {
                 Err(ControlError::refused(PermitError::NotACore))
             }
         };
-        done(reply);
+        done(response);
     }
 }
 

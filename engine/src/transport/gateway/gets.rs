@@ -208,9 +208,9 @@ impl Gateway {
             && clock::now() < began + TURN_NS
             && let Some(read) = reads.next()
         {
-            if let Some((reply, key_count)) = unlocked_reads::serve(cells, &read.request, clock::now) {
+            if let Some((response, key_count)) = unlocked_reads::serve(cells, &read.request, clock::now) {
                 cells.served.count_keys(key_count);
-                session.finish(read.ticket, reply);
+                session.finish(read.ticket, response);
             } else {
                 self.post(session, read);
             }

@@ -24,21 +24,21 @@ impl ClientContext {
                 if !self.is_spare {
                     gateway.sessions.lock().subscribed.insert(session.number);
                 }
-                session.reply(Listing::Members(gateway.members()).encode());
+                session.respond(Listing::Members(gateway.members()).encode());
                 Ok(())
             }
             Lookup::Ranges { start, end, from } => self.gateway.helpers.run(move || {
                 let within = KeyRange { start: start.into(), end: end.into() };
-                session.reply(Listing::Ranges(gateway.ranges(&within, from)).encode());
+                session.respond(Listing::Ranges(gateway.ranges(&within, from)).encode());
             }),
             Lookup::Leaders(shards) if shards.len() > LEADERS_MAX => {
                 return Err(SessionError::TooManyLeaders);
             }
             Lookup::Leaders(shards) => {
-                self.gateway.helpers.run(move || session.reply(gateway.leaders(&shards).encode()))
+                self.gateway.helpers.run(move || session.respond(gateway.leaders(&shards).encode()))
             }
             Lookup::Status => {
-                self.gateway.status_threads.run(move || session.reply(status_pages(gateway.status())))
+                self.gateway.status_threads.run(move || session.respond(status_pages(gateway.status())))
             }
         };
         queued.map_err(SessionError::NoThread)
@@ -90,7 +90,7 @@ impl Gateway {
         taken
     }
 
-    /// Builds the reply to [`Lookup::Ranges`].
+    /// Builds the response to [`Lookup::Ranges`].
     fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
         let map = self.routing_table().map();
         let mut room = PAGE_BYTES;
@@ -109,7 +109,7 @@ impl Gateway {
         Page { shards: shards.into() }
     }
 
-    /// Builds the reply to [`Lookup::Leaders`].
+    /// Builds the response to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
         let map = self.routing_table().map();
         let mut room = PAGE_BYTES;
@@ -125,7 +125,7 @@ impl Gateway {
     }
 }
 
-/// Builds the reply to [`Lookup::Status`], with one frame per page.
+/// Builds the response to [`Lookup::Status`], with one frame per page.
 fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
     let mut replicas = std::mem::take(&mut status.shards).into_iter();
     let mut frames = Vec::new();

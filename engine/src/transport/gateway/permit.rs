@@ -25,7 +25,7 @@ use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::command::{Batch, EffectView};
-use floe_shard::request::{Query, Refusal};
+use floe_shard::request::{Query, Rejection};
 use floe_shard::transaction::{Part, Span, decode_mutating_batch};
 use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, Route, ShardId, with_batch};
 
@@ -83,7 +83,7 @@ impl Permit {
     }
 
     /// Checks that the session may run an op. The error says which permission is missing.
-    pub(super) fn check(&self, request: &Op, gateway: &Gateway) -> Result<(), Refusal> {
+    pub(super) fn check(&self, request: &Op, gateway: &Gateway) -> Result<(), Rejection> {
         let table = gateway.routing_table();
         let checked = match request {
             Op::Query { route, .. } => {
@@ -142,7 +142,7 @@ impl Permit {
         request: PlainRequest,
         payload: &[u8],
         gateway: &Gateway,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         match request {
             PlainRequest::Get { .. } => self.check_key(Right::Read, payload).map_err(denied),
             PlainRequest::Write { shard } => {
@@ -159,7 +159,7 @@ impl Permit {
         command: &[u8],
         table: &RoutingTable,
         commands_are_batches: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
         }
@@ -183,19 +183,19 @@ impl Permit {
     ///
     /// The known range is safe for the known range epoch, and for older ones because the shard rejects those. Under
     /// a newer epoch the shard may have grown through a merge, so the client has to retry.
-    fn range_of(&self, route: Route, right: Right, table: &RoutingTable) -> Result<KeyRange, Refusal> {
+    fn range_of(&self, route: Route, right: Right, table: &RoutingTable) -> Result<KeyRange, Rejection> {
         let Route { shard, range_epoch } = route;
         let map = table.map();
         match map.get(shard).or_else(|| map.successor(shard)) {
             // The client's keys may have moved to another shard that its role does cover, so let it reroute.
             Some(known) if known.epoch.range > range_epoch && !self.role.allows(right, &known.range) => {
-                Err(Refusal::WrongEpoch { descriptor: Box::new(known.clone()) })
+                Err(Rejection::WrongEpoch { descriptor: Box::new(known.clone()) })
             }
             Some(known) if known.epoch.range >= range_epoch => Ok(known.range.clone()),
             _ if self.role.allows(right, &KeyRange::all()) => Ok(KeyRange::all()),
             _ => {
                 table.request_refresh();
-                Err(Refusal::NotLeader { leader: None })
+                Err(Rejection::NotLeader { leader: None })
             }
         }
     }
@@ -251,7 +251,7 @@ impl Permit {
         }
     }
 
-    fn check_batch(&self, batch: &Batch<'_>, route: Route, table: &RoutingTable) -> Result<(), Refusal> {
+    fn check_batch(&self, batch: &Batch<'_>, route: Route, table: &RoutingTable) -> Result<(), Rejection> {
         batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key)).map_err(denied)?;
         batch.command.effects.iter().try_for_each(|effect| match effect {
             EffectView::Put { key, .. } | EffectView::Delete { key } => {
@@ -303,8 +303,8 @@ impl Permit {
     }
 }
 
-fn denied(error: PermitError) -> Refusal {
-    Refusal::Denied { reason: error.to_string() }
+fn denied(error: PermitError) -> Rejection {
+    Rejection::Denied { reason: error.to_string() }
 }
 
 fn quoted(key: &[u8]) -> String {
@@ -343,12 +343,12 @@ mod tests {
             shard.shard = ShardId(2);
             shard.range = KeyRange { start: "b/".into(), end: end.into() };
             shard.epoch.range += 1;
-            assert_eq!(check(&shard), Err(Refusal::NotLeader { leader: None }));
+            assert_eq!(check(&shard), Err(Rejection::NotLeader { leader: None }));
             assert!(table.take_refresh_request());
             table.learn([&shard]);
             assert_matches!(
                 (check(&shard), is_allowed),
-                (Ok(()), true) | (Err(Refusal::Denied { .. }), false)
+                (Ok(()), true) | (Err(Rejection::Denied { .. }), false)
             );
         }
     }

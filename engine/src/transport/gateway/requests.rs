@@ -11,7 +11,7 @@ use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, SessionError, Ticket};
 use floe_core::op::{Envelope, NODES_ONLY_REASON, reject_internal_step};
-use floe_core::op::{HolderRequest, Op, OpClass, Reply};
+use floe_core::op::{HolderRequest, Op, OpClass, Response};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, UnlockedGet, encode_info};
 use floe_core::routing::port::BACKGROUND_TIMEOUT_NS;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
@@ -21,7 +21,7 @@ use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::{Query, Refusal, Rest};
+use floe_shard::request::{Query, Rejection, Rest};
 use floe_shard::transaction::{STEP_VERSION, decode_mutating_batch};
 use floe_shard::{CommandHead, LeaderRequest, NodeId, ShardId, ViewId};
 use std::ops::Range;
@@ -87,14 +87,14 @@ impl ClientContext {
         let Info::ForgetStore { node } = request else { return Err(SessionError::NodeMessage) };
         self.session.begin_info_request()?;
         if let Some(Err(error)) = self.permit.as_ref().map(Permit::check_admin) {
-            self.session.reply(encode_info(&Info::Forgotten { refusal: error.to_string() }));
+            self.session.respond(encode_info(&Info::Forgotten { refusal: error.to_string() }));
             return Ok(());
         }
         let gateway = Arc::clone(&self.gateway);
         let session = Arc::clone(&self.session);
         let forget = move || {
             let refusal = gateway.forget_store(NodeId(node)).err().map_or_default(|error| error.to_string());
-            session.reply(encode_info(&Info::Forgotten { refusal }));
+            session.respond(encode_info(&Info::Forgotten { refusal }));
         };
         self.gateway.status_threads.run(forget).map_err(SessionError::NoThread)
     }
@@ -114,8 +114,8 @@ impl ClientContext {
                 {
                     let bytes = &body[payload.clone()];
                     let is_get = matches!(request, PlainRequest::Get { .. });
-                    if let Err(refusal) = self.check_plain(request, bytes) {
-                        self.session.refuse(id, OpClass::Shard, refusal);
+                    if let Err(rejection) = self.check_plain(request, bytes) {
+                        self.session.reject(id, OpClass::Shard, rejection);
                         continue;
                     }
                     let ticket = Ticket::of_plain(id, bytes, is_get);
@@ -127,8 +127,8 @@ impl ClientContext {
                 }
                 ClientMessage::UnlockedGet { id, remaining_ns, get, key } => {
                     let request = get.as_plain();
-                    if let Err(refusal) = self.check_plain(request, &body[key.clone()]) {
-                        self.session.refuse(id, OpClass::Coordination, refusal);
+                    if let Err(rejection) = self.check_plain(request, &body[key.clone()]) {
+                        self.session.reject(id, OpClass::Coordination, rejection);
                         continue;
                     }
                     let ticket = Ticket::of_unlocked_get(id, &body[key.clone()]);
@@ -137,7 +137,7 @@ impl ClientContext {
                     gets.push(PlainOp { ticket, deadline, request, payload: key, unlocked: Some(get) });
                     continue;
                 }
-                ClientMessage::UnlockedAnswer { .. } => return Err(SessionError::Answer),
+                ClientMessage::UnlockedResponse { .. } => return Err(SessionError::Answer),
                 ClientMessage::Request { id, remaining_ns, request, payload } => {
                     (id, remaining_ns, request.with(body.slice(payload)))
                 }
@@ -167,37 +167,37 @@ impl ClientContext {
     /// Admits a single op, or sends its rejection.
     pub(super) fn admit_or_reject(&mut self, id: u64, op: Op, deadline: Nanos) -> Option<AdmittedRequest> {
         let class = op.class();
-        self.admit(id, op, deadline).map_err(|refusal| self.session.refuse(id, class, refusal)).ok()
+        self.admit(id, op, deadline).map_err(|rejection| self.session.reject(id, class, rejection)).ok()
     }
 
     /// Rejects a plain request that the client is not allowed to make.
-    fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Refusal> {
+    fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Rejection> {
         if let Some(permit) = &self.permit {
             permit.check_plain(request, payload, &self.gateway)?;
         }
         self.check_rows()
     }
 
-    fn check_rows(&mut self) -> Result<(), Refusal> {
+    fn check_rows(&mut self) -> Result<(), Rejection> {
         if self.may_access_rows() {
             Ok(())
         } else {
-            Err(Refusal::Unavailable { reason: self.gateway.too_many().to_string() })
+            Err(Rejection::Unavailable { reason: self.gateway.too_many().to_string() })
         }
     }
 
     /// Validates and admits a request, or returns why it is rejected.
-    fn admit(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<AdmittedRequest, Refusal> {
+    fn admit(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<AdmittedRequest, Rejection> {
         // Reject the requests that only nodes may send.
         match &request {
             Op::Write { command, .. } if decode_mutating_batch(command).is_none() => {
                 reject_internal_step(command)?
             }
             Op::Holder(_, HolderRequest::Share(..)) => {
-                return Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() });
+                return Err(Rejection::BadCommand { reason: NODES_ONLY_REASON.into() });
             }
             Op::Leader(_, request) if !is_allowed_for_clients(request) => {
-                return Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() });
+                return Err(Rejection::BadCommand { reason: NODES_ONLY_REASON.into() });
             }
             _ => {}
         }
@@ -224,21 +224,21 @@ impl RequestSink for Gateway {
         self.shared.routing_table()
     }
 
-    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Rejection> {
         self.shared.post(request, deadline, clock::now() + PARK_NS, slot)
     }
 }
 
-/// Translates a routing error that this node could not resolve into a reply that the client can follow.
-/// Other replies pass through unchanged.
-pub(super) fn translate_routing_error(answer: Reply, gateway: &Weak<Gateway>) -> Reply {
-    Reply::Refused(match answer {
+/// Translates a routing error that this node could not resolve into a response that the client can follow.
+/// Other responses pass through unchanged.
+pub(super) fn translate_routing_error(answer: Response, gateway: &Weak<Gateway>) -> Response {
+    Response::Rejected(match answer {
         // The client finds the boundary itself once it has a descriptor that ends there.
-        Reply::Refused(Refusal::SpansShards { boundary }) => {
+        Response::Rejected(Rejection::SpansShards { boundary }) => {
             let lower = gateway
                 .upgrade()
                 .and_then(|gateway| gateway.routing_table().map().last_below(&boundary).cloned());
-            lower.map_or(Refusal::NotLeader { leader: None }, |lower| Refusal::WrongEpoch {
+            lower.map_or(Rejection::NotLeader { leader: None }, |lower| Rejection::WrongEpoch {
                 descriptor: Box::new(lower),
             })
         }
@@ -279,7 +279,7 @@ impl Gateway {
             let answer = translate_routing_error(answer, &gateway);
             let Some(range_epoch) = read_at else { return requester.finish(ticket, answer) };
             let new_view = match answer {
-                Reply::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
+                Response::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
                 _ => None,
             };
             // If the response is not delivered, release its new view here, because the client will never learn of
@@ -303,6 +303,6 @@ impl Gateway {
         } else {
             self.send(request, deadline, Slot::calling(Box::new(done)))
         };
-        posted.unwrap_or_else(|refusal| session.finish(ticket, Reply::Refused(refusal)));
+        posted.unwrap_or_else(|rejection| session.finish(ticket, Response::Rejected(rejection)));
     }
 }

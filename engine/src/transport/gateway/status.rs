@@ -68,8 +68,8 @@ impl Gateway {
     /// as not running.
     pub(crate) fn status(&self) -> NodeStatus {
         let ask = |mailbox: &Arc<Mailbox>| {
-            let (reply, replied) = channel();
-            mailbox.control(Control::Status(reply));
+            let (response, replied) = channel();
+            mailbox.control(Control::Status(response));
             replied
         };
         let asked: Vec<_> = self.shared.mailboxes.iter().map(ask).collect();

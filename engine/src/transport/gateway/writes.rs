@@ -7,7 +7,7 @@ use crate::mailbox::writes::{WRITES_MAX, Writes};
 use crate::mailbox::{Recipient, Rerouter};
 use crate::node_handle::PARK_NS;
 use crate::session::{Session, Ticket};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
 use std::sync::{Arc, Weak};
@@ -20,7 +20,7 @@ struct Tickets {
 }
 
 impl Recipient for Tickets {
-    fn receive(&self, place: u32, answer: Reply) {
+    fn receive(&self, place: u32, answer: Response) {
         self.session.finish(self.tickets[place as usize], translate_routing_error(answer, &self.gateway));
     }
 
@@ -29,7 +29,7 @@ impl Recipient for Tickets {
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         match self.gateway.upgrade().filter(|gateway| gateway.commands_are_batches) {
             Some(gateway) => gateway.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
-            None => self.receive(place, Reply::Refused(misrouted.refusal)),
+            None => self.receive(place, Response::Rejected(misrouted.rejection)),
         }
     }
 }

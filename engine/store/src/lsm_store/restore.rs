@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use floe_raft::if_planted;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
-use floe_shard::{Fetched, KeyRange, open_dump_with};
+use floe_shard::{Fetched, KeyRange, open_snapshot_with};
 use parking_lot::Mutex;
 
 use super::LsmStore;
@@ -61,7 +61,7 @@ impl LsmStore {
         let tree = tree_handle.tree().expect("`claim` has opened the tree");
         let snapshot =
             tree.snapshot().ok_or_else(|| StoreError::corruption(format!("tree {number} holds no flush")))?;
-        let (head, results, body) = open_dump_with(&snapshot)
+        let (head, results, body) = open_snapshot_with(&snapshot)
             .map_err(|error| StoreError::corruption(format!("tree {number}: its flush is {error}")))?;
         let hash = match snapshot_format::decode_tree_reference(&body) {
             Some((hash, _)) if head.shard == self.shard => hash,

@@ -32,7 +32,7 @@ fn resources(table_bytes: u64) -> TreeResources {
 fn flushed(index: u64, end: u64) -> FlushRecord {
     let mut head = head(index);
     head.descriptor.range.end = key(end).into();
-    FlushRecord::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
+    FlushRecord::new(&head, floe_shard::encode_snapshot(&head, &Bytes::new()))
 }
 
 fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {

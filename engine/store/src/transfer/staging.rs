@@ -24,7 +24,7 @@ use bytes::Bytes;
 use floe_os::environment;
 use floe_os::vfs::DataPath;
 use floe_raft::if_planted;
-use floe_shard::{DumpHead, FilePosition, Job, JobDone, KeyRange, Stage, encode_dump};
+use floe_shard::{DumpHead, FilePosition, Job, JobDone, KeyRange, Stage, encode_snapshot};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,7 +95,7 @@ impl StagedTree {
         // half of a split.
         let mut head = head.clone();
         if_planted!(Bug::ForeignRowsReceived => head.descriptor.range = KeyRange::all());
-        unflushed.flush(tree, FlushRecord::new(&head, encode_dump(&head, &body)))?;
+        unflushed.flush(tree, FlushRecord::new(&head, encode_snapshot(&head, &body)))?;
         Ok(body)
     }
 
@@ -156,7 +156,7 @@ impl ReceivedBody {
             Self::Rows(rows) => {
                 // The hash is in the snapshot's header, so it is known before the last row is read.
                 let body = snapshot_body(rows.hash()?, tree.tree_handle());
-                tree.ingest(rows, Some(FlushRecord::new(head, encode_dump(head, &body))))?;
+                tree.ingest(rows, Some(FlushRecord::new(head, encode_snapshot(head, &body))))?;
                 rows.finish()?;
                 Ok(Some(body))
             }

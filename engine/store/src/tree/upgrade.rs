@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{Buf, Bytes};
 use floe_os::vfs::DataPath;
-use floe_shard::open_dump_with;
+use floe_shard::open_snapshot_with;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::StoreError;
@@ -112,7 +112,7 @@ fn open(
 fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<FlushRecord>, StoreError> {
     let found = find(tables_covering(runs, &END), &END, ReadTier::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
-    let (head, ..) = open_dump_with(&snapshot)
+    let (head, ..) = open_snapshot_with(&snapshot)
         .map_err(|error| StoreError::corruption(format!("{dir}: its flush is {error}")))?;
     Ok(Some(FlushRecord::new(&head, snapshot)))
 }

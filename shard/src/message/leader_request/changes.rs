@@ -13,7 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const PIECES_MAX: usize = 256;
 /// The size limit for the response to a poll that may park. It is small because a stream has one such poll in each
 /// of its shards.
-pub const SHORT_REPLY_BYTES: usize = 4 << 10;
+pub const SHORT_RESPONSE_BYTES: usize = 4 << 10;
 
 /// A span, and the version up to which a consumer has its changes.
 pub type PollPiece = (Span, u64);
@@ -65,7 +65,7 @@ impl ChangesRequest {
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ChangesReply {
+pub struct ChangesResponse {
     /// The cluster's identity.
     pub origin: u128,
     /// The version of the page, or the version up to which the poll has searched.

@@ -28,7 +28,6 @@ const SMALL_ENTRY_BYTES_MAX: usize = 64 << 10;
 
 impl MultiRaft {
     /// Lets the replicas that wait for memory check again. Call it periodically, because other threads free the memory.
-    #[doc(hidden)]
     pub fn retry_awaiting_room(&mut self) {
         for shard in self.turn.awaiting_room.drain(..) {
             if let Some(slot) = self.table.slot(shard)

@@ -73,7 +73,6 @@ impl MultiRaft {
     }
 
     /// The time by which everything that the shard's replica has applied was visible to readers, if it knows that.
-    #[doc(hidden)]
     pub fn published_by(&self, shard: ShardId) -> Option<Nanos> {
         self.table.get(shard).map(|replica| replica.published_by).filter(|&time| time < Nanos::MAX)
     }
@@ -91,7 +90,6 @@ impl MultiRaft {
 
     /// The supports behind the leader's lease. The lease is also valid whenever the required number of them are
     /// active. The set changes only during a turn of the replica.
-    #[doc(hidden)]
     pub fn lease_supports(
         &self,
         shard: ShardId,
@@ -113,7 +111,6 @@ impl MultiRaft {
 
     /// Prefetches replicas into the CPU cache. Call it before each request of a batch. `shard_at(n)` returns the
     /// shard of the request `n` positions ahead. It affects only speed.
-    #[doc(hidden)]
     #[inline]
     pub fn prefetch(&self, is_first: bool, shard_at: impl Fn(usize) -> Option<ShardId>) {
         self.table.prefetch(is_first, true, shard_at);
@@ -189,7 +186,6 @@ impl MultiRaft {
 
     /// Passes the pending support heartbeats and their responses to `send`. Call it after [`MultiRaft::collect`],
     /// once the turn's views are published.
-    #[doc(hidden)]
     pub fn take_support(&mut self, send: impl FnMut(CoreAddr, SupportMessage)) {
         self.leadership.take_support(&mut self.table, send);
     }
@@ -210,7 +206,6 @@ impl MultiRaft {
 
     /// Transfers each of these shards to the node that the placement driver prefers, provided that writers will not have
     /// to wait for it.
-    #[doc(hidden)]
     pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
         self.leadership.transfers.preferred.extend(preferred);
     }
@@ -222,7 +217,6 @@ impl MultiRaft {
 
     /// Reports whether the WAL's disk is stalled. If it is, and other nodes do better for `timeout_ns`, the core
     /// gives up leading until the stall ends. Writes in flight continue to wait for their outcome.
-    #[doc(hidden)]
     pub fn set_stalled(&mut self, now: Nanos, is_stalled: bool, timeout_ns: Nanos) {
         if is_stalled != self.leadership.is_stalled() {
             self.advance_clock(now);
@@ -231,13 +225,11 @@ impl MultiRaft {
     }
 
     /// Reports whether the node's file calls hang or keep failing. Healthier cores then take over the leaderships.
-    #[doc(hidden)]
     pub fn set_files_impaired(&mut self, are_impaired: bool) {
         self.admission.are_files_impaired = are_impaired;
     }
 
     /// Proposes an empty entry in one group that has a leadership to give away, so that an idle WAL is written.
-    #[doc(hidden)]
     pub fn probe_wal(&mut self, now: Nanos) {
         self.advance_clock(now);
         crate::multi_raft::leadership::probe_wal(&mut self.table);
@@ -256,19 +248,16 @@ impl MultiRaft {
     }
 
     /// The shortest heartbeat round trip to each peer core since the last call.
-    #[doc(hidden)]
     pub fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
         self.leadership.take_round_trips()
     }
 
     /// The busiest shards that this core led in the last sampling window, with their requests per second.
-    #[doc(hidden)]
     pub fn hottest(&self) -> &[(ShardId, u64)] {
         &self.splits.finder.hottest
     }
 
     /// Counters of the support protocol, and the lengths of the lists of leaders with pending work.
-    #[doc(hidden)]
     pub fn liveness(&self) -> Liveness {
         self.leadership.liveness()
     }
@@ -294,20 +283,17 @@ impl MultiRaft {
 
     // --- snapshots
 
-    /// Reports the result of a `DumpRead`: the chunk of the snapshot, or the error.
-    #[doc(alias = "snapshot_read")]
-    pub fn dump_read(&mut self, token: u64, part: Result<Bytes, String>) {
+    /// Reports the result of a `SnapshotRead`: the chunk of the snapshot, or the error.
+    pub fn snapshot_read(&mut self, token: u64, part: Result<Bytes, String>) {
         self.snapshots.sender.on_read(token, part.unwrap_or_default(), &mut self.table, &mut self.outbox);
     }
 
     /// Sets how much disk space a snapshot may take that is made for a follower or received from a leader.
-    #[doc(hidden)]
     pub fn set_disk_room(&mut self, bytes: u64) {
         self.outbox.disk_room = Some(bytes);
     }
 
     /// Whether the shard's replica has accepted a membership change that it cannot propose yet.
-    #[doc(hidden)]
     pub fn has_waiting_change(&self, shard: ShardId) -> bool {
         self.table.get(shard).is_some_and(|replica| replica.work.requested_change.is_some())
     }
@@ -319,7 +305,6 @@ impl MultiRaft {
 
     /// Lets the Raft logs exceed [`crate::ShardConfig::core_log_bytes_max`] by `bytes`, which other cores are not
     /// using.
-    #[doc(hidden)]
     pub fn lend_log_memory(&mut self, bytes: usize) {
         self.snapshots.log_budget.borrowed = bytes;
     }
@@ -335,7 +320,6 @@ impl MultiRaft {
 
     /// Estimates the bytes that [`MultiRaft::free_bases`] would write for a shard, counting `file_cost_bytes` for
     /// the syncs of a snapshot file.
-    #[doc(hidden)]
     pub fn rebase_bytes(&self, shard: ShardId, file_cost_bytes: u64) -> u64 {
         let in_wal_max = self.snapshots.schedule.wal_snapshot_bytes_max;
         self.table.get(shard).map_or(0, |replica| rebase_bytes(replica, file_cost_bytes, in_wal_max))
@@ -356,19 +340,16 @@ impl MultiRaft {
 
     /// The total size of the applied entries that no snapshot covers, which a restart would load into memory. It takes
     /// O(shards of this core).
-    #[doc(hidden)]
     pub fn replay_bytes(&self) -> u64 {
         self.table.range(..).map(|(_, replica)| replica.save.unsaved_bytes as u64).sum()
     }
 
     /// Like [`MultiRaft::flush_largest`], for the shards that contribute the most to [`MultiRaft::replay_bytes`].
-    #[doc(hidden)]
     pub fn shorten_replay(&mut self) {
         self.snapshots.schedule.request_longest_replays(&mut self.table);
     }
 
     /// See [`crate::StoreInternals::write_pressure`].
-    #[doc(hidden)]
     #[inline]
     pub fn write_pressure(&self, shard: ShardId) -> u8 {
         self.table.slot(shard).map_or(0, |slot| self.table[slot].machine.internals().write_pressure())
@@ -376,7 +357,6 @@ impl MultiRaft {
 
     /// Starts or polls a manual compaction ([`crate::StoreInternals::compact`]). Pass `None` in `up_to` at first. The
     /// call sets it to the applied index, which later calls reuse.
-    #[doc(hidden)]
     pub fn compact(&mut self, shard: ShardId, up_to: &mut Option<floe_raft::Index>) -> Compacting {
         let Some(slot) = self.table.running(shard) else { return Compacting::Done };
         let replica = &mut self.table[slot];
@@ -519,19 +499,16 @@ impl MultiRaft {
     // --- watches
 
     /// Sets the cluster's identity. No watch is served before this is called.
-    #[doc(hidden)]
     pub fn set_origin(&mut self, origin: u128) {
         self.outbox.origin = origin;
     }
 
     /// Replaces this core's limits for watches.
-    #[doc(hidden)]
     pub fn limit_watches(&mut self, limits: crate::state::watch::WatchLimits) {
         self.recorders.limits = limits;
     }
 
     /// The size of the change buffers in bytes, and the number of gaps reported to watchers.
-    #[doc(hidden)]
     pub fn watch_stats(&self) -> (u64, u64) {
         (self.recorders.bytes, self.outbox.gaps)
     }
@@ -539,20 +516,17 @@ impl MultiRaft {
     // --- transactions
 
     /// Sets how many requests may wait for locks and pauses. The initial limit is 0.
-    #[doc(hidden)]
     pub fn limit_blocked(&mut self, requests_max: usize) {
         self.outbox.callers.blocked_max = requests_max;
     }
 
     /// The number of requests that are waiting for a lock or a pause.
-    #[doc(hidden)]
     pub fn blocked_requests(&self) -> usize {
         self.outbox.callers.blocked()
     }
 
     /// Withdraws a request that is waiting for a lock or a pause, and returns whether it was. A withdrawn request
     /// is guaranteed to have no effect, and gets no answer.
-    #[doc(hidden)]
     pub fn withdraw(&mut self, shard: ShardId, id: RequestId) -> bool {
         let Some(slot) = self.table.slot(shard) else { return false };
         let work = &mut self.table[slot].work;
@@ -565,33 +539,28 @@ impl MultiRaft {
     }
 
     /// Rejects the blocked requests for which `is_late` is true. It takes O(blocked requests and their shards).
-    #[doc(hidden)]
-    pub fn refuse_blocked(&mut self, is_late: impl FnMut(RequestId) -> bool) {
+    pub fn reject_blocked(&mut self, is_late: impl FnMut(RequestId) -> bool) {
         if self.blocked_requests() > 0 {
             self.transactions.reject_past_deadline(is_late, &mut self.table, &mut self.outbox);
         }
     }
 
     /// Lock statistics of all replicas. It takes O(prepared parts on this core).
-    #[doc(hidden)]
     pub fn lock_stats(&self) -> LockStats {
         self.transactions.stats(&self.table)
     }
 
     /// The keys on which transactions have queued during the last few seconds, and how often. Call it regularly.
-    #[doc(hidden)]
     pub fn contended_keys(&mut self) -> Vec<(bytes::Bytes, u64)> {
         self.outbox.contention.keys(self.table.now())
     }
 
     /// The number of transaction retries whose first read was served by this core.
-    #[doc(hidden)]
     pub fn transaction_retries(&self) -> u64 {
         self.outbox.contention.retries
     }
 
     /// How much of the write buffer a replica's state uses.
-    #[doc(hidden)]
     pub fn footprint(&self, shard: ShardId) -> Option<Footprint> {
         let replica = &self.table[self.table.running(shard)?];
         let generation = replica.base.generation;
@@ -600,7 +569,6 @@ impl MultiRaft {
     }
 
     /// The number of reads and validations that found their optimistic lock broken since the last call.
-    #[doc(hidden)]
     pub fn take_conflicts(&mut self) -> u64 {
         std::mem::take(&mut self.outbox.conflicts)
     }

@@ -9,7 +9,7 @@ use crate::machine::{ROW_OVERHEAD_BYTES, StoreInternals};
 use crate::message::command::transaction::{MUTATED_BYTES_MAX, Payload, STEP_VERSION_MUTATIONS};
 use crate::message::command::{CommandHead, EffectView, with_batch};
 use crate::message::ids::ShardId;
-use crate::message::request::{BusyReason, Refusal};
+use crate::message::request::{BusyReason, Rejection};
 use crate::replica::Replica;
 use crate::replica::table::ReplicaTable;
 use floe_raft::Index;
@@ -62,7 +62,7 @@ impl Growth {
 /// Refuses a command with more than `writes_max` writes. While a write is applied, it takes about ten times its
 /// smallest encoding, so the limit on a command's bytes does not protect a small node.
 #[inline]
-pub(super) fn check_write_count(command: &[u8], writes_max: usize) -> Result<(), Refusal> {
+pub(super) fn check_write_count(command: &[u8], writes_max: usize) -> Result<(), Rejection> {
     if command.len() / size_of::<EffectView>() <= writes_max {
         return Ok(());
     }
@@ -74,7 +74,7 @@ pub(super) fn check_write_count(command: &[u8], writes_max: usize) -> Result<(),
         "{writes} writes to one shard are more than the {writes_max} that its leader has memory for: use smaller \
          batches, or raise memory_bytes"
     );
-    Err(Refusal::BadCommand { reason })
+    Err(Rejection::BadCommand { reason })
 }
 
 /// An upper bound on the size of the values that a command's mutations produce from the current rows.

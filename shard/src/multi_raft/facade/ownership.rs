@@ -9,7 +9,6 @@ use crate::message::ownership::{RecoveryOrder, ReplicaReport, Service};
 use crate::replica::Lifecycle;
 use floe_raft::Nanos;
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Whether the shard is serving, frozen or held, as far as its local replica knows.
     pub fn service(&self, shard: ShardId) -> Option<Service> {

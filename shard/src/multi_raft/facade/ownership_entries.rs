@@ -12,7 +12,7 @@ use crate::multi_raft::split::Splits;
 use crate::replica::Replica;
 use crate::state::merge::{may_absorb, may_freeze};
 use crate::state::outbox::TurnOutbox;
-use crate::state::snapshot_file::{DumpError, open_dump_with};
+use crate::state::snapshot_file::{SnapshotError, open_snapshot_with};
 use bytes::Bytes;
 use floe_raft::{Mark, if_planted};
 
@@ -79,7 +79,7 @@ impl Release {
 enum AbsorbError {
     /// The entry does not contain a valid snapshot.
     #[error("it holds {0}")]
-    Snapshot(#[from] DumpError),
+    Snapshot(#[from] SnapshotError),
     /// The state machine rejects the snapshot's rows.
     #[error("{0}")]
     Rows(BadPayload),
@@ -93,7 +93,7 @@ fn absorb(
     snapshot: &Bytes,
     outbox: &mut TurnOutbox,
 ) -> Result<(), AbsorbError> {
-    let (head, results, rows) = open_dump_with(snapshot)?;
+    let (head, results, rows) = open_snapshot_with(snapshot)?;
     let right = head.descriptor;
     let mut right_system = results.0;
     // This ignores a late duplicate, even if a split has recreated the same boundary.

@@ -6,7 +6,6 @@ use crate::message::ids::ShardId;
 use crate::message::leader_request::LeaderRequest;
 use crate::message::ownership::MergeRequest;
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Withholds turns from the replica until [`MultiRaft::resume_turns`], as if a long queue were ahead of it. The
     /// replica still accepts messages and requests.
@@ -33,7 +32,7 @@ impl MultiRaft {
     /// Planted bug: publishes the merged descriptor when the merge has only been requested.
     pub(super) fn publish_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
         if let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = request
-            && let Ok((right, _)) = crate::state::snapshot_file::open_dump(snapshot)
+            && let Ok((right, _)) = crate::state::snapshot_file::open_snapshot(snapshot)
         {
             self.splits.on_descriptor(&self.table[slot].descriptor.merged_with(&right.descriptor));
         }

@@ -11,7 +11,7 @@ use crate::message::ids::{CoreAddr, ShardId};
 use crate::message::peer::{Beat, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 use crate::multi_raft::leadership::support::{Release, SupportMessage};
 use crate::state::output::Event;
-use crate::state::output::{Fault, RefusedMessage};
+use crate::state::output::{Fault, RejectedMessage};
 use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
 
 impl MultiRaft {
@@ -24,9 +24,10 @@ impl MultiRaft {
             self.receive_heartbeats(sender, heartbeat);
         }
 
-        let replies = batch.beat_reply.as_ref().map_or(&[][..], |reply| &reply.groups);
-        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in replies.iter().enumerate() {
-            self.table.prefetch(at == 0, false, |ahead| Some(replies.get(at + ahead)?.shard));
+        let responses = batch.beat_reply.as_ref().map_or(&[][..], |response| &response.groups);
+        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in responses.iter().enumerate()
+        {
+            self.table.prefetch(at == 0, false, |ahead| Some(responses.get(at + ahead)?.shard));
             let body = Body::HeartbeatReply { read_round, stamp };
             self.step(sender, shard, &mut Message { from, to, term, body });
         }
@@ -41,7 +42,6 @@ impl MultiRaft {
     }
 
     /// Processes a peer's support heartbeat or response.
-    #[doc(hidden)]
     pub fn receive_support(&mut self, now: Nanos, sender: CoreAddr, message: SupportMessage) {
         let now = self.advance_clock(now);
         self.leadership.on_support(sender, &message, &mut self.table);
@@ -68,9 +68,9 @@ impl MultiRaft {
     fn receive_one(&mut self, sender: CoreAddr, message: &mut PeerMessage) {
         match *message {
             PeerMessage::Raft { shard, ref mut message, .. } => self.step(sender, shard, message),
-            PeerMessage::DumpOffer { shard, from, to, .. }
-            | PeerMessage::DumpPull { shard, from, to, .. }
-            | PeerMessage::DumpChunk { shard, from, to, .. } => {
+            PeerMessage::SnapshotOffer { shard, from, to, .. }
+            | PeerMessage::SnapshotPull { shard, from, to, .. }
+            | PeerMessage::SnapshotChunk { shard, from, to, .. } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
                     let peer = (sender, self.leadership.supports().round_trip_ns(sender));
                     self.snapshots.on_message(slot, peer, message.clone(), &mut self.table, &mut self.outbox);
@@ -150,7 +150,7 @@ impl MultiRaft {
                 Ok(has_lease_changed) if has_lease_changed => self.table.touch(slot),
                 Ok(_) => self.touch_if_ready(slot),
                 Err(nonsense) => {
-                    self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
+                    self.outbox.reject(RejectedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
                 }
             }
 
@@ -194,7 +194,7 @@ impl MultiRaft {
     fn accepts_sender(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
         let placed_on = self.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
         let Some(node) = placed_on.filter(|&node| node != peer.node) else { return true };
-        self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::ForeignReplica { node } });
+        self.outbox.reject(RejectedMessage { peer, shard, from, why: Fault::ForeignReplica { node } });
         false
     }
 }

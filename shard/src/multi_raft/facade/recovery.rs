@@ -9,7 +9,7 @@ use crate::message::ownership::{
 use crate::message::split::Split;
 use crate::multi_raft::split::Splits;
 use crate::replica::{Replica, encode_newcomers};
-use crate::state::snapshot_file::open_dump;
+use crate::state::snapshot_file::open_snapshot;
 use crate::state::split::SavedState;
 use floe_raft::{Entry, EntryKind, Mark, Nanos, ReplicaId};
 
@@ -44,7 +44,7 @@ impl ReplicaReport {
         let uncommitted = || raft.slice(raft.commit() + 1..last.index + 1).into_iter().flatten();
         let absorbs = uncommitted().filter_map(|entry| {
             let OwnershipEntry::Absorb(before, snapshot) = OwnershipEntry::of(entry)? else { return None };
-            let right = open_dump(&snapshot).ok()?.0.descriptor;
+            let right = open_snapshot(&snapshot).ok()?.0.descriptor;
             let epochs = (before, before.max(right.epoch.range) + 1);
             let KeyRange { start: boundary, end } = right.range;
             Some(PendingAbsorb { index: entry.mark.index, boundary, end, epochs })

@@ -9,7 +9,6 @@ use crate::multi_raft::repair::{RepairEvent, RepairMessage};
 use crate::state::repair::Severity;
 use floe_raft::{EntryKind, Nanos, ReplicaId};
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Proposes a consistency check, if this core leads the shard. All nodes must understand the entry's version.
     pub fn maybe_propose_check(&mut self, now: Nanos, shard: ShardId, check: u128) {

@@ -76,7 +76,6 @@ impl MultiRaft {
     }
 
     /// Like [`MultiRaft::restore`], for a replica whose snapshot may have been in the WAL.
-    #[doc(hidden)]
     pub fn restore_with(
         &mut self,
         now: Nanos,

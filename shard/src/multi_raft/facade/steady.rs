@@ -31,7 +31,7 @@
 
 use super::MultiRaft;
 use crate::message::ids::{CoreAddr, Epoch, ShardId};
-use crate::state::output::{Fault, Output, PersistToken, RefusedMessage};
+use crate::state::output::{Fault, Output, PersistToken, RejectedMessage};
 use crate::state::sink::Sink;
 use floe_raft::{Ack, Body, Entry, GrantedSupport, Index, Message, Nanos, SteadyReady, Support, if_planted};
 use std::collections::VecDeque;
@@ -100,7 +100,6 @@ impl FastPath {
     }
 }
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Turns the fast path on. From then on, turns must use [`MultiRaft::collect`] with a sink that numbers its
     /// frames, and the caller must report [`MultiRaft::frames_persisted`].
@@ -210,7 +209,7 @@ impl MultiRaft {
             Ok(_) if !self.table[slot].needs_turn() => {}
             Ok(_) => self.step_on_receipt(slot, out, sink),
             Err(nonsense) => {
-                self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
+                self.outbox.reject(RejectedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::message::descriptor::Descriptor;
 use crate::message::ids::{NodeId, Route, ShardId};
 use crate::message::leader_request::LeaderRequest;
 use crate::message::ownership::MergeRequest;
-use crate::message::request::{Answer, BusyReason, Consistency, MemberChange, Query, Refusal, RequestId};
+use crate::message::request::{Answer, BusyReason, Consistency, MemberChange, Query, Rejection, RequestId};
 use crate::multi_raft::split::SampledRequest;
 use crate::replica::{ADMIN_VERSION, Lifecycle, RequestedChange};
 use crate::state::outbox::{DeferredRead, Waiter};
@@ -38,8 +38,7 @@ pub(super) struct Admission {
 }
 
 /// Each of these methods accepts a request whose answer follows in [`crate::Output::answers`]. `Err` carries an
-/// answer that is available immediately, such as a refusal or the result of a read.
-#[doc(hidden)]
+/// answer that is available immediately, such as a rejection or the result of a read.
 impl MultiRaft {
     /// Submits an encoded command.
     pub fn submit_write(
@@ -58,7 +57,7 @@ impl MultiRaft {
         {
             return Err(recorded);
         }
-        self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
+        self.propose_write(slot, id, command, stamp).map_err(Answer::Rejected)?;
         self.outbox.callers.opened();
         self.table.touch_raft(slot);
         Ok(())
@@ -126,7 +125,7 @@ impl MultiRaft {
         let slot = self.begin_request(now, shard, SampledRequest::NoKey)?;
         let wait_until = self.table.now().saturating_add(self.table.config().raft.election_timeout_max_ns);
         let requested = RequestedChange { id: Some(id), changes, force, wait_until };
-        self.placement.request_change(slot, requested, &mut self.table).map_err(Answer::Refused)?;
+        self.placement.request_change(slot, requested, &mut self.table).map_err(Answer::Rejected)?;
         self.open_request(slot);
         Ok(())
     }
@@ -146,7 +145,7 @@ impl MultiRaft {
         let replica = &self.table[slot];
         if matches!(touched, SampledRequest::Read(_)) && (!replica.has_state() || replica.defers_to_others())
         {
-            return Err(Answer::Refused(Refusal::AskAnother { shard }));
+            return Err(Answer::Rejected(Rejection::AskAnother { shard }));
         }
         self.splits.finder.maybe_sample(replica, touched);
         Ok(slot)
@@ -160,12 +159,11 @@ impl MultiRaft {
     }
 
     /// Submits a request of a transaction, a snapshot, a watch or a merge. The reply follows in
-    /// [`MultiRaft::take_events`]. A refusal, or the result of a proposed entry such as a cleanup, follows in
+    /// [`MultiRaft::take_events`]. A rejection, or the result of a proposed entry such as a cleanup, follows in
     /// [`crate::Output::answers`].
     ///
     /// # Errors
     /// The answer, if it is available immediately.
-    #[doc(hidden)]
     pub fn submit_to_leader(
         &mut self,
         now: Nanos,
@@ -182,12 +180,12 @@ impl MultiRaft {
         match (&*request, self.admission.refused_for) {
             // An overloaded left shard rejects the question, so that its neighbour does not freeze in vain.
             (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => {
-                return Err(Answer::Refused(Refusal::Busy(reason)));
+                return Err(Answer::Rejected(Rejection::Busy(reason)));
             }
             (LeaderRequest::Merge(_), _) => {}
-            _ => replica.check_supports_transactions().map_err(Answer::Refused)?,
+            _ => replica.check_supports_transactions().map_err(Answer::Rejected)?,
         }
-        replica.check_leads().map_err(Answer::Refused)?;
+        replica.check_leads().map_err(Answer::Rejected)?;
 
         let command = if let LeaderRequest::Propose(_, command) = &*request { Some(command) } else { None };
         if let Some(ticket) = request.ticket() {
@@ -220,18 +218,18 @@ impl MultiRaft {
     /// Returns the slot of the replica that should serve a request, or the reason why it cannot.
     #[inline]
     fn slot_for_request(&mut self, shard: ShardId) -> Result<usize, Answer> {
-        let no_such_shard = || Answer::Refused(Refusal::NoSuchShard { shard });
+        let no_such_shard = || Answer::Rejected(Rejection::NoSuchShard { shard });
         let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
         match self.table[slot].lifecycle {
             Lifecycle::Running if self.table[slot].is_lost() => {
-                return Err(Answer::Refused(self.table[slot].impairment_refusal()));
+                return Err(Answer::Rejected(self.table[slot].impairment_rejection()));
             }
             Lifecycle::Running => {}
             Lifecycle::Leaving => return Err(no_such_shard()),
-            Lifecycle::Booting => return Err(Answer::Refused(Refusal::NotLeader { leader: None })),
+            Lifecycle::Booting => return Err(Answer::Rejected(Rejection::NotLeader { leader: None })),
             Lifecycle::Broken => {
                 let reason = self.table[slot].work.broken_reason.clone();
-                return Err(Answer::Refused(Refusal::Unavailable { reason }));
+                return Err(Answer::Rejected(Rejection::Unavailable { reason }));
             }
         }
 
@@ -248,7 +246,7 @@ impl MultiRaft {
         id: RequestId,
         command: Bytes,
         stamp: Option<Stamp>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let replica = &self.table[slot];
         replica.check_leads()?;
         self.leadership.apply_stalls.check(slot, &self.table)?;
@@ -257,21 +255,21 @@ impl MultiRaft {
         let is_full = self.snapshots.log_budget.is_full() || (is_step && self.transactions.room() == 0);
         let out_of_memory = is_full.then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
-            return Err(Refusal::Busy(reason));
+            return Err(Rejection::Busy(reason));
         }
 
         replica.check_command(&command)?;
         check_write_count(&command, self.transactions.limits.command_writes_max)?;
         if self.table.is_throttled(slot) {
-            return Err(Refusal::Busy(BusyReason::WriteBuffer));
+            return Err(Rejection::Busy(BusyReason::WriteBuffer));
         }
 
         // The meta shard is exempt, because a cluster that is short of disk space must still be able to add nodes.
         if self.admission.only_deletes && replica.shard != ShardId::META && !replica.only_deletes(&command) {
-            return Err(Refusal::Busy(BusyReason::DiskFull));
+            return Err(Rejection::Busy(BusyReason::DiskFull));
         }
         let lock_room = self.transactions.room();
-        self.admission.growth.admit(slot, &command, lock_room, &self.table).map_err(Refusal::Busy)?;
+        self.admission.growth.admit(slot, &command, lock_room, &self.table).map_err(Rejection::Busy)?;
 
         if let Some(stamp) = stamp {
             self.sessions.admit(slot, stamp, &mut self.table)?;
@@ -290,7 +288,7 @@ impl MultiRaft {
         if is_leased || read.consistency.allows(replica.age_ns(now)) {
             // The turn publishes a view, so that the next reader does not need to go through the core.
             self.table.enqueue(slot);
-            self.table[slot].check_read(&read).map_err(Answer::Refused)?;
+            self.table[slot].check_read(&read).map_err(Answer::Rejected)?;
             return self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err);
         }
 
@@ -299,11 +297,11 @@ impl MultiRaft {
             Consistency::LinearizableLocal | Consistency::Stale { .. } => replica.raft.leader().is_some(),
         };
         if !may_request_index {
-            return Err(Answer::Refused(replica.read_refusal(read.consistency, now)));
+            return Err(Answer::Rejected(replica.read_rejection(read.consistency, now)));
         }
 
-        replica.check_read(&read).map_err(Answer::Refused)?;
-        self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Refused)?;
+        replica.check_read(&read).map_err(Answer::Rejected)?;
+        self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Rejected)?;
         self.table[slot].work.reads.push(read);
         Ok(())
     }
@@ -322,7 +320,7 @@ impl MultiRaft {
                     self.table.enqueue(slot);
                     self.table[slot].serve(now, read, &mut self.outbox)
                 }
-                _ => Some(Answer::Refused(Refusal::NotLeader { leader: None })),
+                _ => Some(Answer::Rejected(Rejection::NotLeader { leader: None })),
             };
             if let Some(answer) = answer {
                 self.outbox.answer(id, answer);
@@ -340,7 +338,7 @@ impl MultiRaft {
     /// is `Done` once the descriptor is applied.
     ///
     /// # Errors
-    /// As for [`MultiRaft::submit`]. The refusal is `WrongEpoch` if the descriptor is not newer, or changes the
+    /// As for [`MultiRaft::submit`]. The rejection is `WrongEpoch` if the descriptor is not newer, or changes the
     /// members.
     pub fn change_descriptor(
         &mut self,
@@ -350,13 +348,13 @@ impl MultiRaft {
     ) -> Result<(), Answer> {
         let now = self.advance_clock(now);
         let shard = descriptor.shard;
-        let slot = self.table.running(shard).ok_or(Answer::Refused(Refusal::NoSuchShard { shard }))?;
+        let slot = self.table.running(shard).ok_or(Answer::Rejected(Rejection::NoSuchShard { shard }))?;
         let replica = &mut self.table[slot];
         if !descriptor.may_replace(&replica.descriptor) {
-            return Err(Answer::Refused(replica.descriptor.wrong_epoch()));
+            return Err(Answer::Rejected(replica.descriptor.wrong_epoch()));
         }
         let data = descriptor.encode();
-        replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Refused)?;
+        replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Rejected)?;
         self.open_request(slot);
         Ok(())
     }
@@ -386,7 +384,7 @@ impl MultiRaft {
     /// While a reason is set, followers do not accept commands either
     /// ([`Raft::set_full`](floe_raft::Raft::set_full)). Everything else continues. A change takes O(shards of this
     /// core).
-    pub fn refuse_proposals(&mut self, reason: Option<BusyReason>) {
+    pub fn reject_proposals(&mut self, reason: Option<BusyReason>) {
         self.admission.refused_for = reason;
         self.update_backpressure();
     }
@@ -395,7 +393,7 @@ impl MultiRaft {
     ///
     /// While it is nearly full, leaders accept only commands that delete. Followers accept all commands, because
     /// their leaders have already admitted them.
-    pub fn refuse_growth(&mut self, refuses: bool) {
+    pub fn reject_growth(&mut self, refuses: bool) {
         self.admission.only_deletes = refuses;
     }
 
@@ -409,7 +407,7 @@ impl MultiRaft {
             _ if self.admission.only_deletes => CoreHealth::DiskShort,
             _ if self.admission.are_files_impaired => CoreHealth::Congested,
             _ if self.repairs.has_persistent_io_errors(&self.table) => CoreHealth::Congested,
-            None if !self.snapshots.log_budget.refuses_appends() => CoreHealth::Fit,
+            None if !self.snapshots.log_budget.rejects_appends() => CoreHealth::Fit,
             _ => CoreHealth::Congested,
         }
     }
@@ -417,6 +415,6 @@ impl MultiRaft {
     /// Tells all followers on this core whether they may accept commands.
     pub(super) fn update_backpressure(&mut self) {
         self.table
-            .set_full(self.admission.refused_for.is_some() || self.snapshots.log_budget.refuses_appends());
+            .set_full(self.admission.refused_for.is_some() || self.snapshots.log_budget.rejects_appends());
     }
 }

@@ -8,7 +8,6 @@ use crate::message::ids::ShardId;
 use crate::state::locks::LockTableItem;
 use crate::state::transaction::ViewNote;
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Lets leaders defer cleanups, serve reads from decided parts, and provide notes for their views.
     pub fn enable_transaction_shortcuts(&mut self) {

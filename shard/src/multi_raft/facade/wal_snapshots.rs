@@ -3,11 +3,10 @@
 use super::MultiRaft;
 use crate::message::ids::ShardId;
 use crate::multi_raft::snapshot::SavedSnapshot;
-use crate::state::output::DumpSave;
+use crate::state::output::SnapshotSave;
 use bytes::Bytes;
 use floe_raft::ReplicaId;
 
-#[doc(hidden)]
 impl MultiRaft {
     /// Allows snapshots of up to `bytes_max` in the WAL. Turns must then use [`MultiRaft::collect`].
     pub fn allow_wal_snapshots(&mut self, bytes_max: usize) {
@@ -28,19 +27,19 @@ impl MultiRaft {
     }
 
     /// Whether this snapshot may end up in the WAL, and should therefore be serialized in memory first.
-    pub fn is_wal_candidate(&self, save: &DumpSave) -> bool {
+    pub fn is_wal_candidate(&self, save: &SnapshotSave) -> bool {
         let slot = self.table.slot_of(save.shard, save.replica);
         slot.is_some_and(|slot| self.table[slot].is_saving_for_wal(save.generation))
     }
 
     /// Whether this snapshot is a small flush or checkpoint, which should run in parallel with others.
-    pub fn is_small_save(&self, save: &DumpSave) -> bool {
+    pub fn is_small_save(&self, save: &SnapshotSave) -> bool {
         let slot = self.table.slot_of(save.shard, save.replica);
         let saving = slot.and_then(|slot| self.table[slot].save.saving.as_ref());
         saving.is_some_and(|saving| saving.generation == save.generation && saving.is_small)
     }
 
-    /// Completes a `DumpSave` by storing its serialized snapshot in the WAL. Returns false if the snapshot is too
+    /// Completes a `SnapshotSave` by storing its serialized snapshot in the WAL. Returns false if the snapshot is too
     /// large or no longer qualifies, in which case the caller must save it as a file.
     #[must_use]
     pub fn keep_in_wal(

@@ -7,7 +7,7 @@
 //! not campaign until it makes progress again ([`floe_raft::Raft::set_wedged`]).
 
 use super::set_wedged;
-use crate::message::request::Refusal;
+use crate::message::request::Rejection;
 use crate::replica::table::ReplicaTable;
 use crate::replica::{ApplyWait, Lifecycle, Replica};
 use floe_raft::{Index, Nanos};
@@ -97,9 +97,9 @@ impl ApplyStalls {
     }
 
     /// Rejects a request that needs the newest state, if the replica is stalled.
-    pub(crate) fn check(&self, slot: usize, table: &ReplicaTable) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, slot: usize, table: &ReplicaTable) -> Result<(), Rejection> {
         if self.0.get(&slot).is_some_and(|lag| lag.is_stalled(table.now(), &table[slot])) {
-            return Err(Refusal::Unavailable { reason: self.fault(slot, table).unwrap_or_default() });
+            return Err(Rejection::Unavailable { reason: self.fault(slot, table).unwrap_or_default() });
         }
         Ok(())
     }

@@ -39,8 +39,9 @@ pub(crate) fn send_raft_message(
         }
         Body::HeartbeatReply { read_round, stamp } => {
             let batch = out.heartbeats.entry(peer).or_default();
-            let reply = batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
-            reply.groups.push(GroupBeatReply { shard, from, to, term, read_round, stamp });
+            let response =
+                batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
+            response.groups.push(GroupBeatReply { shard, from, to, term, read_round, stamp });
         }
         _ => sink.send(peer, PeerMessage::Raft { shard, epoch, message }),
     }

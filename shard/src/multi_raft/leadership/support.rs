@@ -79,7 +79,7 @@ pub struct SupportMessage {
     /// The sender's heartbeat, if one is due.
     pub heartbeat: Option<Heartbeat>,
     /// The response to the receiver's newest heartbeat, if one is pending.
-    pub answer: Option<HeartbeatAnswer>,
+    pub answer: Option<HeartbeatResponse>,
 }
 
 /// A core's periodic sign of life, which usually asks for support.
@@ -101,7 +101,7 @@ pub struct Heartbeat {
 
 /// The response to a [`Heartbeat`]. Its archived layout is on the wire.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeartbeatAnswer {
+pub struct HeartbeatResponse {
     /// The boot that sent the heartbeat.
     pub to: Boot,
     /// The heartbeat's `sent_at`.
@@ -181,7 +181,7 @@ struct PeerLink {
     outgoing: Option<OutgoingSupport>,
     incoming: Option<IncomingSupport>,
     is_heartbeat_due: bool,
-    answer: Option<HeartbeatAnswer>,
+    answer: Option<HeartbeatResponse>,
     /// Releases that no heartbeat has carried yet.
     releases: BTreeMap<(ShardId, ReplicaId), Release>,
     /// The releases that every heartbeat repeats (rule 3).
@@ -369,7 +369,7 @@ impl Supports {
         );
         let sent_at = heartbeat.sent_at;
         let epoch = outgoing.given.epoch();
-        link.answer = Some(HeartbeatAnswer { to: boot, sent_at, epoch, promise_ns });
+        link.answer = Some(HeartbeatResponse { to: boot, sent_at, epoch, promise_ns });
         link.heard_at = now;
         self.has_messages = true;
         resumes
@@ -381,7 +381,7 @@ impl Supports {
         &mut self,
         now: Nanos,
         (peer, boot): (CoreAddr, Boot),
-        answer: HeartbeatAnswer,
+        answer: HeartbeatResponse,
         config: &Config,
     ) -> bool {
         // A response to an earlier boot of this node echoes a time from another clock, so it must be ignored.

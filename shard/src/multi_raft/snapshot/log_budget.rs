@@ -42,7 +42,7 @@ pub(crate) struct LogBudget {
     pub(crate) borrowed: usize,
     is_under_pressure: bool,
     is_full: bool,
-    refuses_appends: bool,
+    rejects_appends: bool,
 }
 
 impl LogBudget {
@@ -56,8 +56,8 @@ impl LogBudget {
     }
 
     /// Whether followers reject commands.
-    pub(crate) fn refuses_appends(&self) -> bool {
-        self.refuses_appends
+    pub(crate) fn rejects_appends(&self) -> bool {
+        self.rejects_appends
     }
 
     /// Truncates the replica's in-memory log where possible ([`maybe_compact`]), and updates the count.
@@ -101,7 +101,7 @@ impl LogBudget {
         if self.bytes >= target_bytes {
             self.restart_long_transfer(max / 8, schedule, table, outbox);
         }
-        if !self.is_under_pressure && !self.refuses_appends {
+        if !self.is_under_pressure && !self.rejects_appends {
             return;
         }
 
@@ -117,7 +117,7 @@ impl LogBudget {
         }
 
         let uncommitted = || table.range(..).map(|(_, replica)| replica.raft.uncommitted_log_bytes()).sum();
-        self.refuses_appends = self.is_full && self.bytes.saturating_sub(uncommitted()) >= max / 2;
+        self.rejects_appends = self.is_full && self.bytes.saturating_sub(uncommitted()) >= max / 2;
     }
 
     /// Drops log that a snapshot covers and that only lagging followers need, starting with the shards that have

@@ -15,7 +15,7 @@ use crate::message::record::Record;
 use crate::replica::Replica;
 use crate::replica::table::ReplicaTable;
 use crate::state::outbox::{TurnOutbox, Waiter};
-use crate::state::output::DumpSave;
+use crate::state::output::SnapshotSave;
 use crate::state::snapshot::{ChunkId, Download, DownloadEnd, IncomingState, Offer, Received};
 use bytes::Bytes;
 use floe_raft::{Body, LeaderStamp, Message, Nanos, ReplicaId, SnapshotInstall, WriteId};
@@ -38,8 +38,10 @@ impl Offer {
         let from = follower.id;
         let to = self.from;
         let generation = self.generation;
-        outbox
-            .send(follower.routes.to(to), PeerMessage::DumpPull { shard, from, to, generation, offset, len });
+        outbox.send(
+            follower.routes.to(to),
+            PeerMessage::SnapshotPull { shard, from, to, generation, offset, len },
+        );
     }
 }
 
@@ -141,7 +143,7 @@ impl SnapshotReceiver {
                 let is_saved = false;
                 replica.incoming.0 =
                     Some(Box::new((offer, IncomingState::Received { generation, snapshot, is_saved })));
-                outbox.save_snapshot(DumpSave { shard, replica: id, generation, data, is_long: false });
+                outbox.save_snapshot(SnapshotSave { shard, replica: id, generation, data, is_long: false });
             }
         }
     }
@@ -259,7 +261,7 @@ impl SnapshotReceiver {
 
     /// Aborts a transfer whose data does not match the offer. The leader will offer it again.
     fn reject(&mut self, replica: &mut Replica, outbox: &mut TurnOutbox) {
-        outbox.stats.bad_dumps += 1;
+        outbox.stats.bad_snapshots += 1;
         self.abort(replica, "the snapshot is corrupt", outbox);
     }
 

@@ -36,7 +36,7 @@ use crate::message::ids::ShardId;
 use crate::replica::Replica;
 use crate::replica::table::ReplicaTable;
 use crate::state::outbox::TurnOutbox;
-use crate::state::output::DumpSave;
+use crate::state::output::SnapshotSave;
 use crate::state::snapshot::{Manifest, SavingSnapshot, SnapshotKind, Transfer};
 use crate::state::snapshot_file::SnapshotFile;
 use bytes::Bytes;
@@ -303,7 +303,7 @@ impl SnapshotSchedule {
     }
 
     fn may_start_large(&self, table: &ReplicaTable) -> bool {
-        self.large.may_start(table.config().dumps_in_flight)
+        self.large.may_start(table.config().snapshots_in_flight)
     }
 
     /// Takes the next slot whose snapshot may start, and returns whether that is for a follower.
@@ -386,7 +386,7 @@ impl SnapshotSchedule {
         replica: &mut Replica,
         for_follower: bool,
         outbox: &mut TurnOutbox,
-    ) -> Option<DumpSave> {
+    ) -> Option<SnapshotSave> {
         debug_assert!(replica.save.saving.is_none(), "{}: a second snapshot is being saved", replica.shard);
         debug_assert!(
             !replica.incoming.has_generation(),
@@ -478,7 +478,7 @@ fn start_snapshot(
     kind: SnapshotKind,
     export: Option<Arc<dyn Export>>,
     wal_snapshot_bytes_max: usize,
-) -> Option<DumpSave> {
+) -> Option<SnapshotSave> {
     let mark = replica.applied;
     let membership = replica.raft.membership_at(replica.applied.index).clone();
     assert!(
@@ -532,7 +532,7 @@ fn start_snapshot(
     };
     replica.save.saving = Some(Box::new(saving));
     let is_long = kind == SnapshotKind::ForFollower;
-    Some(DumpSave { shard: replica.shard, replica: replica.id, generation, data, is_long })
+    Some(SnapshotSave { shard: replica.shard, replica: replica.id, generation, data, is_long })
 }
 
 /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise. Also returns whether

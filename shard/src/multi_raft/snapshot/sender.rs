@@ -5,7 +5,7 @@ use crate::message::peer::ChunkPosition;
 use crate::replica::Replica;
 use crate::replica::table::ReplicaTable;
 use crate::state::outbox::TurnOutbox;
-use crate::state::output::DumpRead;
+use crate::state::output::SnapshotRead;
 use crate::state::snapshot::{ChunkId, LeaderContext, Outgoing, READS_MAX, Transfer, TransferOutcome};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ impl SnapshotSender {
             let token = self.token_next;
             let shard = table[slot].shard;
             let replica = table[slot].id;
-            outbox.read_snapshot(DumpRead { token, shard, replica, generation, offset, len });
+            outbox.read_snapshot(SnapshotRead { token, shard, replica, generation, offset, len });
             self.reads.insert(token, (slot, chunk));
             self.token_next += 1;
         }

@@ -1,7 +1,7 @@
 //! Accounting for requests that have not been answered yet.
 
 use crate::message::config::MemoryLimits;
-use crate::message::request::{Answer, BusyReason, Refusal, RequestId};
+use crate::message::request::{Answer, BusyReason, Rejection, RequestId};
 use std::collections::BTreeSet;
 
 /// Counts the open requests, and drops the answers that nobody waits for any longer.
@@ -62,9 +62,9 @@ impl Callers {
     }
 
     /// Counts a request that is about to wait for a lock or a pause, or rejects it if too many are waiting.
-    pub(crate) fn block(&mut self, bytes: usize) -> Result<(), Refusal> {
+    pub(crate) fn block(&mut self, bytes: usize) -> Result<(), Rejection> {
         if self.blocked >= self.blocked_max || self.blocked_bytes + bytes > self.limits.blocked_bytes {
-            return Err(Refusal::Busy(BusyReason::Requests));
+            return Err(Rejection::Busy(BusyReason::Requests));
         }
         self.blocked += 1;
         self.blocked_bytes += bytes;

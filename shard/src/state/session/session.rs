@@ -81,7 +81,7 @@ pub(super) struct StoredResult {
 }
 
 impl StoredResult {
-    /// Returns `None` for a refusal, which is not stored. A table that does not expire keeps even an oversized
+    /// Returns `None` for a rejection, which is not stored. A table that does not expire keeps even an oversized
     /// reply, because older releases do.
     pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
         let (kind, detail, reply): (_, _, &[u8]) = match answer {

@@ -60,7 +60,7 @@ fn rejected_write_still_drops_acknowledged_results() {
     let before = table.memory_bytes();
     assert!(!write(&mut table, 4, stamp(1, rejected, 20)));
     assert_eq!(table.memory_bytes(), before - 10 * 80);
-    assert_eq!(table.recall(stamp(1, 19, 1)), Some(Answer::Refused(Refusal::Forgotten { horizon: 19 })));
+    assert_eq!(table.recall(stamp(1, 19, 1)), Some(Answer::Rejected(Rejection::Forgotten { horizon: 19 })));
 }
 
 #[test]

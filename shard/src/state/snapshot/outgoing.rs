@@ -10,7 +10,7 @@ use super::base::Base;
 use super::file_reads::FileReads;
 use crate::machine::Export;
 use crate::message::activity::ActivityKind;
-use crate::message::config::DUMP_PULL_BYTES_MAX;
+use crate::message::config::SNAPSHOT_PULL_BYTES_MAX;
 use crate::message::ids::{NodeId, ShardId};
 use crate::message::peer::{ChunkPosition, PeerMessage};
 use crate::state::outbox::TurnOutbox;
@@ -109,7 +109,7 @@ impl Transfer {
             let from = leader.id;
             let to = self.to;
             let term = leader.raft.term();
-            let offer = PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len };
+            let offer = PeerMessage::SnapshotOffer { shard, from, to, term, generation, mark, len };
             leader.outbox.send(leader.routes.to(to), offer);
         }
     }
@@ -164,7 +164,8 @@ impl LeaderContext<'_> {
 
     fn send_chunk(&mut self, ChunkId { peer: to, generation, position }: ChunkId, data: Bytes) {
         let offset = position.encode();
-        let chunk = PeerMessage::DumpChunk { shard: self.shard, from: self.id, to, generation, offset, data };
+        let chunk =
+            PeerMessage::SnapshotChunk { shard: self.shard, from: self.id, to, generation, offset, data };
         self.outbox.send(self.routes.to(to), chunk);
     }
 }
@@ -311,7 +312,7 @@ impl Outgoing {
             (ChunkPosition::Snapshot(offset), _) => offset,
             (ChunkPosition::File(_), None) => offered.len,
             (ChunkPosition::File(position), Some(files)) => {
-                files.on_pull(leader.shard, position, len.min(DUMP_PULL_BYTES_MAX), leader.outbox);
+                files.on_pull(leader.shard, position, len.min(SNAPSHOT_PULL_BYTES_MAX), leader.outbox);
                 return 0;
             }
         };
@@ -324,7 +325,7 @@ impl Outgoing {
             self.end(|transfer| transfer.to == chunk.peer, TransferOutcome::Delivered, leader);
         }
 
-        if len <= DUMP_PULL_BYTES_MAX && offset.is_multiple_of(4096) {
+        if len <= SNAPSHOT_PULL_BYTES_MAX && offset.is_multiple_of(4096) {
             left.min(len.into()) as u32
         } else {
             0

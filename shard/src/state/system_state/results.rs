@@ -72,7 +72,7 @@ impl Results {
         self.0.sessions.record(0, stamp, answer);
     }
 
-    /// Stores the answer to the write at `index`, which must have been [admitted](Results::admit). A refusal is not
+    /// Stores the answer to the write at `index`, which must have been [admitted](Results::admit). A rejection is not
     /// stored, because a retry may succeed.
     pub fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
         self.0.sessions.record(index, stamp, answer);

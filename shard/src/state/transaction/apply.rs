@@ -26,7 +26,7 @@ use crate::message::command::transaction::{
 use crate::message::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::message::descriptor::KeyRange;
 use crate::message::leader_request::{RecoveryKind, TransactionRecovery};
-use crate::message::request::{Answer, BusyReason, Refusal};
+use crate::message::request::{Answer, BusyReason, Rejection};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::locks::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use crate::state::output::Event;
@@ -89,13 +89,13 @@ enum StepResult {
     OutOfRange,
     /// A single-shard commit ran into a lock. The leader proposes it again once the lock is gone.
     Blocked,
-    Rejected(Refusal),
+    Rejected(Rejection),
     /// The conditions need rows from disk. The entry is applied again when this job is done.
     NeedsRows(Job),
 }
 
 /// The lock table has no room for a part or a record.
-const TABLE_FULL: StepResult = StepResult::Rejected(Refusal::Busy(BusyReason::LogMemory));
+const TABLE_FULL: StepResult = StepResult::Rejected(Rejection::Busy(BusyReason::LogMemory));
 
 impl StepResult {
     /// Converts to the form from which the replica builds the released [`Answer`]. Coordinators of all releases
@@ -112,7 +112,7 @@ impl StepResult {
             }
             Self::OutOfRange => ApplyOutcome::Command(CommandResult::OutOfRange),
             Self::Blocked => ApplyOutcome::Locked,
-            Self::Rejected(refusal) => ApplyOutcome::Answered(Box::new(Answer::Refused(refusal))),
+            Self::Rejected(rejection) => ApplyOutcome::Answered(Box::new(Answer::Rejected(rejection))),
             Self::NeedsRows(job) => ApplyOutcome::NeedsRows(job),
         }
     }
@@ -164,7 +164,7 @@ impl Applier<'_, '_> {
                 return StepResult::Blocked;
             }
             // The transaction may hold locks in other shards, so waiting could deadlock.
-            return StepResult::Rejected(Refusal::Locked { leader: None });
+            return StepResult::Rejected(Rejection::Locked { leader: None });
         }
 
         match step {
@@ -227,7 +227,7 @@ impl Applier<'_, '_> {
     fn stage(&mut self, id: TransactionId, part: PreparedPart, record: CommitRecord) -> StepResult {
         // The transaction may have been aborted after `CheckStatus` found this part missing.
         if self.cx.system.locks.is_barred(id) {
-            return StepResult::Rejected(Refusal::Aborted);
+            return StepResult::Rejected(Rejection::Aborted);
         }
         // Reserve room for the record now, because resolving the part must not fail.
         if !self.cx.system.locks.has_room_for(part.size() + record.size()) {
@@ -256,7 +256,7 @@ impl Applier<'_, '_> {
     ) -> StepResult {
         // A participant may have discarded its part after `CheckStatus` barred this id.
         if self.cx.system.locks.is_barred(id) {
-            return StepResult::Rejected(Refusal::Aborted);
+            return StepResult::Rejected(Rejection::Aborted);
         }
         // Check for room first, because the record must be stored once the part is written.
         if !self.cx.system.locks.has_room_for(record.size()) {
@@ -295,7 +295,7 @@ impl Applier<'_, '_> {
                 WitnessStatus::Absent => {
                     locks.bar(id);
                     debug_assert!(locks.is_barred(id), "{id:?} is reported as aborted, but can still commit");
-                    StepResult::Rejected(Refusal::Aborted)
+                    StepResult::Rejected(Rejection::Aborted)
                 }
             },
             Cleanup::Decide { id, primary, commits } => match locks.status(id, &primary) {
@@ -359,14 +359,14 @@ impl Applier<'_, '_> {
     }
 
     /// Replaces each append with a put of its versionstamped key.
-    fn stamp_keys(&self, changes: &mut [Change]) -> Result<(), Refusal> {
+    fn stamp_keys(&self, changes: &mut [Change]) -> Result<(), Rejection> {
         let mut position = 0;
         for change in changes {
             let Change::Append(append) = change else { continue };
             let key = append.key(self.entry.at.index, position);
             if !self.cx.descriptor.range.contains(&key) {
                 let reason = "a shard boundary lies just above the next key of the append's prefix: merge those shards";
-                return Err(Refusal::BadCommand { reason: reason.into() });
+                return Err(Rejection::BadCommand { reason: reason.into() });
             }
             *change = Change::Put(key, append.value.clone());
             position += 1;

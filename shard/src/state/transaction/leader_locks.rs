@@ -42,8 +42,8 @@ use crate::message::command::transaction::{
     Access, ArchivedLeaderValidatedRange, ArchivedTransactionStep, Check, Cleanup, Payload, STEP_VERSION,
     Span, Token, TransactionId,
 };
-use crate::message::leader_request::{Claim, LeaderReply, Ticket};
-use crate::message::request::{Answer, BusyReason, Refusal, RequestId};
+use crate::message::leader_request::{Claim, LeaderResponse, Ticket};
+use crate::message::request::{Answer, BusyReason, Rejection, RequestId};
 use crate::state::context::ReplicaContext;
 use crate::state::outbox::TurnOutbox;
 use bytes::Bytes;
@@ -56,7 +56,7 @@ const PROBES_MAX: usize = 64;
 /// The claims that a waiting request may have outside of the memory budget: enough for two short keys. The number of
 /// waiting requests has its own bound, and the length of a queue shouldn't depend on how many cores share the budget.
 const FREE_BYTES_PER_WAITER: usize = 2048;
-const LOCKED: Refusal = Refusal::Locked { leader: None };
+const LOCKED: Rejection = Rejection::Locked { leader: None };
 
 /// A leader's transaction state for one term and one range epoch.
 #[derive(Default)]
@@ -152,7 +152,7 @@ impl LeaderLocks {
         &mut self,
         ticket: Option<Ticket>,
         outbox: &mut TurnOutbox,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Err(busy) = outbox.callers.block(0) else { return Ok(()) };
         let Some((last_ticket, last_id)) = self.waiting.with_tickets().next_back() else { return Err(busy) };
         let is_ahead_of_last = ticket.is_some_and(|own| own < last_ticket);
@@ -166,7 +166,7 @@ impl LeaderLocks {
     fn reject_as_busy(&mut self, id: RequestId, outbox: &mut TurnOutbox) {
         self.waiting.take(id);
         outbox.callers.unblock(0);
-        outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
+        outbox.answer(id, Answer::Rejected(Rejection::Busy(BusyReason::Requests)));
     }
 
     /// Defers a cleanup, and acts on the outcomes that it reports.
@@ -277,14 +277,14 @@ impl LeaderLocks {
         let conflicting_read =
             claim.reads.iter().position(is_claimed_ahead).or_else(|| self.outdated_read(&claim.reads, cx));
         if conflicting_read.is_some() {
-            cx.outbox.reply_conflict(id, conflicting_read);
+            cx.outbox.respond_with_conflict(id, conflicting_read);
             return None;
         }
 
         let highest_ticket = cx.outbox.contention.highest_ticket;
         match blocker {
             Some(blocker) => self.pauses.on_writer_blocked(blocker),
-            None => cx.outbox.reply(id, LeaderReply::ClaimGranted { highest_ticket }),
+            None => cx.outbox.respond(id, LeaderResponse::ClaimGranted { highest_ticket }),
         }
         blocker
     }
@@ -313,7 +313,7 @@ impl LeaderLocks {
         id: RequestId,
         command: &[u8],
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         // Fast path: nothing can block the command. Newer steps never take it, because they may contain ranges that
         // only this leader can validate.
         if self.has_no_blockers()
@@ -332,7 +332,7 @@ impl LeaderLocks {
             && let Some((at, _)) =
                 part.validated_ranges().find(|(_, range)| !self.is_range_unchanged(range, cx))
         {
-            cx.outbox.reply_conflict(id, Some(at));
+            cx.outbox.respond_with_conflict(id, Some(at));
             return Ok(false);
         }
 
@@ -462,7 +462,7 @@ impl LeaderLocks {
                 self.claims.on_probed(ticket);
             }
             cx.outbox.callers.unblock(0);
-            cx.outbox.reply(id, LeaderReply::Resend);
+            cx.outbox.respond(id, LeaderResponse::Resend);
         }
         self.restart_leases(cx.now);
     }

@@ -13,9 +13,9 @@ use crate::machine::job::job;
 use crate::machine::{QueryResult, StateView};
 use crate::message::command::transaction::{Access, SmallBytes, Span, Token, TransactionId};
 use crate::message::descriptor::KeyRange;
-use crate::message::leader_request::{LeaderReply, Page, Pages, READ_KEYS_MAX, Reads};
+use crate::message::leader_request::{LeaderResponse, Page, Pages, READ_KEYS_MAX, Reads};
 use crate::message::query::{Query, Row, Versioned};
-use crate::message::request::{Answer, Refusal};
+use crate::message::request::{Answer, Rejection};
 use crate::state::context::ReplicaContext;
 use crate::state::outbox::{PageInFlight, Requester, TurnOutbox, Waiter};
 
@@ -24,12 +24,12 @@ const PAGE_BYTES: u32 = (1 << 20) - 1;
 
 impl Reads {
     /// Rejects a request that is malformed, or whose spans are not all in this shard.
-    pub(super) fn check(&self, cx: &ReplicaContext<'_>) -> Result<(), Refusal> {
+    pub(super) fn check(&self, cx: &ReplicaContext<'_>) -> Result<(), Rejection> {
         let are_keys = self.spans.iter().all(|(span, _)| matches!(span, Span::Key(_)));
         let spans_max = if are_keys { READ_KEYS_MAX } else { 1 };
         if !(1..=spans_max).contains(&self.spans.len()) {
             let reason = format!("a transaction reads one range or 1 to {READ_KEYS_MAX} keys at a time");
-            return Err(Refusal::BadCommand { reason });
+            return Err(Rejection::BadCommand { reason });
         }
         if !self.spans.iter().all(|(span, _)| span.is_within(&cx.descriptor.range)) {
             return Err(cx.descriptor.out_of_range());
@@ -203,7 +203,7 @@ pub(super) fn serve(
     if let Some(pages) = found {
         cx.outbox.read_budget.spend(pages.iter().map(Page::size).sum());
         let pages = annotate(pages, reads, locks, cx);
-        reply(requester, lock, pages, cx.outbox);
+        respond(requester, lock, pages, cx.outbox);
     } else {
         let requested = reads.clone();
         let state = cx.view();
@@ -278,12 +278,13 @@ fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Repli
     }
 }
 
-fn reply(Requester { id, is_single }: Requester, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
+fn respond(Requester { id, is_single }: Requester, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
     for page in found.pages.iter_mut() {
         page.lock = lock;
     }
-    let reply = if is_single { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) };
-    outbox.reply(id, reply);
+    let response =
+        if is_single { LeaderResponse::Page(found.pages.remove(0)) } else { LeaderResponse::Pages(found) };
+    outbox.respond(id, response);
 }
 
 impl PageInFlight {
@@ -300,10 +301,10 @@ impl PageInFlight {
     /// valid when the view was taken.
     pub(crate) fn finish(self, annotated: Option<Pages>, failure: Option<String>, outbox: &mut TurnOutbox) {
         if let Some(reason) = failure {
-            return outbox.answer(self.requester.id, Answer::Refused(Refusal::Unavailable { reason }));
+            return outbox.answer(self.requester.id, Answer::Rejected(Rejection::Unavailable { reason }));
         }
         let pages = annotated
             .unwrap_or_else(|| Pages::without_age(self.pages.get().expect("the job has succeeded").clone()));
-        reply(self.requester, self.lock, pages, outbox);
+        respond(self.requester, self.lock, pages, outbox);
     }
 }

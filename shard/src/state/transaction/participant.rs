@@ -24,8 +24,8 @@ use crate::message::archive::Aligned;
 use crate::message::command::transaction::{
     Access, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
 };
-use crate::message::leader_request::{LeaderReply, LeaderRequest, Pages, Reads, Ticket, WaitPolicy};
-use crate::message::request::{Answer, Consistency, Refusal, RequestId};
+use crate::message::leader_request::{LeaderRequest, LeaderResponse, Pages, Reads, Ticket, WaitPolicy};
+use crate::message::request::{Answer, Consistency, Rejection, RequestId};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::outbox::{PageInFlight, Requester, TurnOutbox};
 use crate::state::output::Event;
@@ -175,7 +175,7 @@ impl Participant {
             return;
         }
         // Both rejections make the sender reroute the request, to the new leader or to another shard.
-        let refusal = if is_same_epoch {
+        let rejection = if is_same_epoch {
             cx.descriptor.not_leader(cx.raft.leader())
         } else {
             cx.descriptor.wrong_epoch()
@@ -183,9 +183,9 @@ impl Participant {
 
         let cleanups = leader.decisions.take_deferred().into_iter().map(|(id, _)| id);
         for id in leader.pauses.unanswered().chain(cleanups) {
-            cx.outbox.answer(id, Answer::Refused(refusal.clone()));
+            cx.outbox.answer(id, Answer::Rejected(rejection.clone()));
         }
-        self.reject_waiting(|_| true, &refusal, cx.outbox);
+        self.reject_waiting(|_| true, &rejection, cx.outbox);
         self.leader = None;
     }
 
@@ -193,14 +193,14 @@ impl Participant {
     pub(crate) fn reject_waiting(
         &mut self,
         mut is_rejected: impl FnMut(RequestId) -> bool,
-        refusal: &Refusal,
+        rejection: &Rejection,
         outbox: &mut TurnOutbox,
     ) {
         let Some(leader) = &self.leader else { return };
         let rejected = Vec::from_iter(leader.waiting.ids().filter(|id| is_rejected(*id)));
         for id in rejected {
             self.withdraw(id, outbox);
-            outbox.answer(id, Answer::Refused(refusal.clone()));
+            outbox.answer(id, Answer::Rejected(rejection.clone()));
         }
     }
 
@@ -218,22 +218,22 @@ impl Participant {
         id: RequestId,
         request: LeaderRequest,
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let leader = self.leader_locks(cx);
         let LeaderLocks { term, optimistic, waiting, pauses, .. } = leader;
         match request {
             LeaderRequest::Leave(ticket) => {
                 leader.on_left(ticket, cx);
-                cx.outbox.reply(id, LeaderReply::Done);
+                cx.outbox.respond(id, LeaderResponse::Done);
             }
             // A different token means that the lock was broken, and that a later read has created a new one.
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {
-                Some(held) if held == lock => cx.outbox.reply(id, LeaderReply::Done),
-                _ => cx.outbox.reply_conflict(id, None),
+                Some(held) if held == lock => cx.outbox.respond(id, LeaderResponse::Done),
+                _ => cx.outbox.respond_with_conflict(id, None),
             },
             LeaderRequest::Release { reader } => {
                 optimistic.release(reader);
-                cx.outbox.reply(id, LeaderReply::Done);
+                cx.outbox.respond(id, LeaderResponse::Done);
             }
             LeaderRequest::Ping => pauses.ping(id, cx.outbox),
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
@@ -249,7 +249,7 @@ impl Participant {
                 // Writers may have got through, so it is reported as broken.
                 match pauses.end(cx.now, pause, keeps_view, cx.outbox) {
                     Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
-                    _ => cx.outbox.reply(id, LeaderReply::Broken { read: None }),
+                    _ => cx.outbox.respond(id, LeaderResponse::Broken { read: None }),
                 }
             }
             other => unreachable!("{other:?} is not a request about optimistic locks, claims or pauses"),
@@ -263,7 +263,7 @@ impl Participant {
         id: RequestId,
         command: &[u8],
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         self.leader_locks(cx).admit_command(id, command, cx)
     }
 
@@ -272,7 +272,7 @@ impl Participant {
         &mut self,
         read: PendingRead,
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let ReadKind::Leader(request) = &read.kind else { unreachable!("a plain read has no claims") };
         let id = read.id;
         let leader = self.leader_locks(cx);
@@ -288,7 +288,7 @@ impl Participant {
             &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
                 if leader.optimistic.renew(cx.now, reader) != known =>
             {
-                cx.outbox.reply_conflict(id, None);
+                cx.outbox.respond_with_conflict(id, None);
                 None
             }
             &LeaderRequest::Read { reader, ref span, limit, reverse, .. } => {
@@ -314,7 +314,7 @@ impl Participant {
         &mut self,
         read: PendingRead,
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<Option<PendingRead>, Refusal> {
+    ) -> Result<Option<PendingRead>, Rejection> {
         // This read accepts arbitrarily stale data, so it may ignore locks.
         if read.consistency == Consistency::ANY_AGE {
             return Ok(Some(read));
@@ -340,7 +340,7 @@ impl Participant {
         // Only leaders queue requests, so a follower redirects the read.
         if !cx.raft.is_leader() {
             let leader = cx.raft.leader().and_then(|id| cx.descriptor.node_of(id));
-            return Err(Refusal::Locked { leader });
+            return Err(Rejection::Locked { leader });
         }
         let wait = ReadWait { blocker: Blocker::Part(holder), reserved: vec![(span.copied(), Access::Read)] };
         self.block(read, wait, cx)?;
@@ -357,7 +357,7 @@ impl Participant {
         read: PendingRead,
         ReadWait { blocker, reserved }: ReadWait,
         cx: &mut ReplicaContext<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let id = read.id;
         let request = Blocked::Read(read);
         let leader = self.leader_locks(cx);

@@ -21,8 +21,8 @@
 use super::waiting::{Blocker, Waiting};
 use crate::machine::DumpHead;
 use crate::message::command::transaction::{Access, Span, Token};
-use crate::message::leader_request::LeaderReply;
-use crate::message::request::{Answer, Refusal, RequestId};
+use crate::message::leader_request::LeaderResponse;
+use crate::message::request::{Answer, Rejection, RequestId};
 use crate::state::context::ReplicaContext;
 use crate::state::locks::SpanIndex;
 use crate::state::outbox::TurnOutbox;
@@ -39,7 +39,7 @@ const REST_PER_PAUSE: u64 = 3;
 /// shard, and snapshots that do not need that shard should not time out because of it. A successful pause is long only
 /// if consensus is slow, and then a transaction needs the whole rest to commit.
 const REST_AFTER_FAILURE_NS_MAX: Nanos = 1_000_000_000;
-const LOCKED: Refusal = Refusal::Locked { leader: None };
+const LOCKED: Rejection = Rejection::Locked { leader: None };
 
 pub(super) struct Pause {
     spans: Vec<Span>,
@@ -110,7 +110,7 @@ impl Pauses {
     pub(super) fn ping(&mut self, id: RequestId, outbox: &mut TurnOutbox) {
         match &mut self.rest {
             Some(rest) => rest.pings.push(id),
-            None => outbox.reply(id, LeaderReply::Done),
+            None => outbox.respond(id, LeaderResponse::Done),
         }
     }
 
@@ -123,7 +123,7 @@ impl Pauses {
         }
     }
 
-    pub(super) fn begin(&mut self, token: Token, pause: Pause) -> Result<(), Refusal> {
+    pub(super) fn begin(&mut self, token: Token, pause: Pause) -> Result<(), Rejection> {
         if self.by_token.len() >= PAUSES_MAX {
             return Err(LOCKED);
         }
@@ -165,7 +165,7 @@ impl Pauses {
             let checkpoint = is_for_backup.then(|| checkpoint(guard, cx));
             let resumed = PauseView { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
             pause.state = PauseState::ViewTaken(resumed.into());
-            cx.outbox.reply(id, LeaderReply::Paused(token));
+            cx.outbox.respond(id, LeaderResponse::Paused(token));
         }
         for &token in &broken {
             drop(self.end(cx.now, token, false, cx.outbox));
@@ -175,7 +175,7 @@ impl Pauses {
             && let Some(rest) = self.rest.take_if(|rest| cx.now >= rest.until)
         {
             for id in rest.pings {
-                cx.outbox.reply(id, LeaderReply::Done);
+                cx.outbox.respond(id, LeaderResponse::Done);
             }
         }
         broken
@@ -209,7 +209,7 @@ impl Pauses {
         match pause.state {
             PauseState::ViewTaken(resumed) => Some(resumed),
             PauseState::Settling { id, .. } => {
-                outbox.answer(id, Answer::Refused(LOCKED));
+                outbox.answer(id, Answer::Rejected(LOCKED));
                 None
             }
         }

@@ -25,14 +25,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 const SHARD: ShardId = ShardId(1);
 const SECOND: Nanos = 1_000_000_000;
-const LOCKED: Option<Answer> = Some(Answer::Refused(Refusal::Locked { leader: None }));
+const LOCKED: Option<Answer> = Some(Answer::Rejected(Rejection::Locked { leader: None }));
 
 struct Leader {
     multi: MultiRaft,
     now: Nanos,
     requests: u64,
     answers: BTreeMap<RequestId, Answer>,
-    replies: Vec<LeaderReply>,
+    responses: Vec<LeaderResponse>,
     recoveries: Vec<TransactionRecovery>,
     resumed: Vec<PauseView>,
     flushes: usize,
@@ -149,7 +149,7 @@ impl Leader {
             now: 0,
             requests: 0,
             answers: BTreeMap::new(),
-            replies: Vec::new(),
+            responses: Vec::new(),
             recoveries: Vec::new(),
             resumed: Vec::new(),
             flushes: 0,
@@ -166,13 +166,13 @@ impl Leader {
             out.run(&mut self.multi, self.now);
             self.multi.persisted(&out.persists);
             self.answers.extend(out.answers);
-            self.flushes += out.dump_saves.len();
+            self.flushes += out.snapshot_saves.len();
             for (token, job) in out.jobs {
                 self.multi.job_done(token, job());
             }
             for event in out.events {
                 match event {
-                    Event::Reply(_, reply) => self.replies.push(reply),
+                    Event::Response(_, response) => self.responses.push(response),
                     Event::Resumed(_, resumed) => self.resumed.push(*resumed),
                     Event::Recover(recovery) => self.recoveries.push(recovery),
                     _ => {}
@@ -230,10 +230,10 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
     // These writes are proposed right after the prepare, and run into its lock when they are applied.
     let [first, second, third] = ["1", "2", "3"].map(|value| leader.submit(put("a", value)));
     assert_eq!((leader.answer(first), leader.multi.blocked_requests()), (None, 3));
-    assert_eq!(leader.call(put("a", "4")), Some(Answer::Refused(Refusal::Busy(BusyReason::Requests))));
+    assert_eq!(leader.call(put("a", "4")), Some(Answer::Rejected(Rejection::Busy(BusyReason::Requests))));
     assert!(is_written(leader.call(put("b", "1"))));
     assert!(leader.multi.withdraw(SHARD, third));
-    leader.multi.refuse_proposals(Some(BusyReason::DiskFull));
+    leader.multi.reject_proposals(Some(BusyReason::DiskFull));
     leader.abort(1);
     assert!(is_written(leader.answer(first)) && is_written(leader.answer(second)));
     assert_eq!((leader.value("a"), leader.multi.open_requests()), (Some("2".into()), 0));
@@ -254,14 +254,14 @@ fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     leader.abort(1);
     assert_eq!(leader.answer(waiting), None, "the woken scan must wait for the newer lock");
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert_matches!(leader.answer(waiting), Some(Answer::Refused(Refusal::WrongEpoch { .. })));
+    assert_matches!(leader.answer(waiting), Some(Answer::Rejected(Rejection::WrongEpoch { .. })));
 }
 
 #[test]
 fn abort_watermark_is_per_coordinator_and_never_decreases() {
     let mut leader = Leader::new();
     let primary = SmallBytes::from("p");
-    let aborted = Some(Answer::Refused(Refusal::Aborted));
+    let aborted = Some(Answer::Rejected(Rejection::Aborted));
     let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, key: primary.clone() });
     let commit = |id| {
         write(
@@ -296,7 +296,7 @@ fn concurrent_prepares_cannot_exceed_lock_table_limit() {
     let [.., second, third] =
         [(1, "a"), (2, "b"), (3, "c")].map(|(at, key)| leader.submit(prepare(at, put_part(key, 3 << 20))));
     assert!(is_written(leader.answer(second)));
-    assert_eq!(leader.answer(third), Some(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
+    assert_eq!(leader.answer(third), Some(Answer::Rejected(Rejection::Busy(BusyReason::LogMemory))));
 }
 
 #[test]
@@ -309,14 +309,14 @@ fn pause_blocks_only_writes_to_its_spans_and_times_out() {
         is_for_backup: false,
     };
     leader.request_leader(pause());
-    let Some(LeaderReply::Paused(token)) = leader.replies.pop() else { panic!("no view is taken") };
+    let Some(LeaderResponse::Paused(token)) = leader.responses.pop() else { panic!("no view is taken") };
     let held = leader.submit(put("a", "1"));
     assert!(is_written(leader.call(put("b", "1"))));
     assert_eq!([leader.answer(held), leader.call(prepare(1, put_part("a", 1)))], [None, LOCKED]);
     leader.run_for(SECOND);
     assert!(is_written(leader.answer(held)));
     leader.request_leader(LeaderRequest::Resume { pause: token, keeps_view: true });
-    assert_eq!(leader.replies, [LeaderReply::Broken { read: None }]);
+    assert_eq!(leader.responses, [LeaderResponse::Broken { read: None }]);
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn shard_does_not_flush_until_backup_checkpoint_is_released() {
     let mut leader = Leader::with(FileBackedStore::default());
     let spans = vec![KeyRange::all().into()];
     leader.request_leader(LeaderRequest::Pause { spans, limit_ns: SECOND, snapshot: 1, is_for_backup: true });
-    let Some(LeaderReply::Paused(pause)) = leader.replies.pop() else { panic!("no view is taken") };
+    let Some(LeaderResponse::Paused(pause)) = leader.responses.pop() else { panic!("no view is taken") };
     leader.request_leader(LeaderRequest::Resume { pause, keeps_view: true });
     assert!(is_written(leader.call(put("a", "newer"))));
     for flushes in [0, 1] {

@@ -9,7 +9,7 @@ use crate::message::command::changes::{
 };
 use crate::message::command::transaction::Span;
 use crate::message::descriptor::KeyRange;
-use crate::message::leader_request::{ChangesFound, PollPiece, SHORT_REPLY_BYTES, WaitPolicy};
+use crate::message::leader_request::{ChangesFound, PollPiece, SHORT_RESPONSE_BYTES, WaitPolicy};
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
 use std::collections::VecDeque;
@@ -160,7 +160,7 @@ impl ChangeBuffer {
             let is_too_far = scanned_bytes > 0 && scanned_bytes + record.0.len() > LONG_REPLY_BYTES;
             scanned_bytes += record.0.len();
             let bytes_max = if wait_policy == WaitPolicy::Write {
-                SHORT_REPLY_BYTES
+                SHORT_RESPONSE_BYTES
             } else if must_fit {
                 record.0.len() + LONG_REPLY_BYTES
             } else {

@@ -20,7 +20,7 @@ struct Core {
     now: Nanos,
     requests: u64,
     answers: BTreeMap<RequestId, Answer>,
-    replies: BTreeMap<RequestId, LeaderReply>,
+    responses: BTreeMap<RequestId, LeaderResponse>,
 }
 
 impl Core {
@@ -31,7 +31,7 @@ impl Core {
             now: 0,
             requests: 0,
             answers: BTreeMap::new(),
-            replies: BTreeMap::new(),
+            responses: BTreeMap::new(),
         };
         core.multi.set_origin(1);
         core.multi.limit_watches(WatchLimits { buffer_bytes, ..WatchLimits::default() });
@@ -54,8 +54,8 @@ impl Core {
             self.multi.persisted(&out.persists);
             self.answers.extend(out.answers);
             for event in out.events {
-                if let Event::Reply(id, reply) = event {
-                    self.replies.insert(id, reply);
+                if let Event::Response(id, response) = event {
+                    self.responses.insert(id, response);
                 }
             }
         }
@@ -98,16 +98,16 @@ impl Core {
     }
 
     /// Returns `None` while the poll is parked.
-    fn reply(&mut self, id: RequestId) -> Option<(u64, ChangesFound)> {
-        match self.replies.remove(&id)? {
-            LeaderReply::Changes(reply) => Some((reply.version, reply.found)),
+    fn respond(&mut self, id: RequestId) -> Option<(u64, ChangesFound)> {
+        match self.responses.remove(&id)? {
+            LeaderResponse::Changes(response) => Some((response.version, response.found)),
             other => panic!("{other:?}"),
         }
     }
 
     fn poll(&mut self, shard: usize, pieces: Vec<PollPiece>) -> (u64, ChangesFound) {
         let id = self.send_poll(shard, pieces, WaitPolicy::None);
-        self.reply(id).unwrap()
+        self.respond(id).unwrap()
     }
 
     /// Whether the change with this version is still buffered, so that a consumer that lacks it can get it.
@@ -193,13 +193,13 @@ fn parked_poll_with_old_version_gets_current_one_within_a_second() {
     core.write(0, WriteBatch::new().if_absent("\0").put("\0", ""));
     let [current, behind] =
         [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], WaitPolicy::Write));
-    assert_eq!([core.reply(current), core.reply(behind)], [None, None], "both polls must park");
+    assert_eq!([core.respond(current), core.respond(behind)], [None, None], "both polls must park");
     core.run_for(SECOND);
-    assert_eq!(core.reply(behind), Some((known + 1, ChangesFound::Nothing)));
+    assert_eq!(core.respond(behind), Some((known + 1, ChangesFound::Nothing)));
 
     let again = core.send_poll(0, vec![(core.span(0), known + 1)], WaitPolicy::Write);
     core.run_for(PARKED_NS_MAX - SECOND);
-    assert_eq!(core.reply(again), None);
+    assert_eq!(core.respond(again), None);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn poll_from_earlier_range_epoch_gets_current_version_immediately() {
     core.multi.change_descriptor(core.now, id, core.shards[0].clone()).unwrap();
     core.run_for(1000);
     let poll = core.send_poll(0, vec![(core.span(0), known)], WaitPolicy::Write);
-    assert_eq!(core.reply(poll), Some((known + 1, ChangesFound::Nothing)));
+    assert_eq!(core.respond(poll), Some((known + 1, ChangesFound::Nothing)));
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn sweep_of_empty_span_is_rejected() {
         core.multi.submit_to_leader(core.now, id, core.shards[0].route(), LeaderRequest::Changes(sweep));
     core.run_for(1000);
     let answer = immediate.err().or(core.answers.remove(&id));
-    assert_matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. })));
+    assert_matches!(answer, Some(Answer::Rejected(Rejection::BadCommand { .. })));
 }
 
 #[test]

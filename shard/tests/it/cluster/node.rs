@@ -41,7 +41,7 @@ pub struct Node {
     pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
     pub frozen: Vec<ownership::Frozen>,
-    pub replies: Vec<LeaderReply>,
+    pub responses: Vec<LeaderResponse>,
     /// The events that this harness does not handle.
     pub events: Vec<Event>,
     /// The followers that have lost acknowledged entries.
@@ -85,7 +85,7 @@ impl Node {
             snapshots_stuck: false,
             answers: BTreeMap::new(),
             frozen: Vec::new(),
-            replies: Vec::new(),
+            responses: Vec::new(),
             followers_with_lost_entries: Vec::new(),
             heartbeats_sent: 0,
             group_messages_sent: 0,
@@ -132,7 +132,7 @@ impl Node {
         }
         let saved = if self.snapshots_stuck { Vec::new() } else { std::mem::take(&mut self.saved) };
         for SavedSnapshot { shard, replica, generation, len } in saved {
-            self.multi.dump_saved(shard, replica, generation, Ok(len));
+            self.multi.snapshot_saved(shard, replica, generation, Ok(len));
         }
         let is_due = self.multi.deadline() <= now;
         self.turns += u64::from(is_due || self.multi.has_work());
@@ -194,29 +194,29 @@ impl Node {
     }
 
     fn handle_output(&mut self, due_at: Nanos, out: Turns) -> BTreeMap<CoreAddr, PeerBatch> {
-        for save in out.dump_saves {
+        for save in out.snapshot_saves {
             let mut bytes = Vec::new();
             save.data.write(&mut bytes).expect("writing to memory cannot fail");
-            let DumpSave { shard, replica, generation, .. } = save;
+            let SnapshotSave { shard, replica, generation, .. } = save;
             self.saved.push(SavedSnapshot { shard, replica, generation, len: bytes.len() as u64 });
             self.snapshots.insert((shard, generation), Bytes::from(bytes));
         }
         for (token, job) in out.jobs {
             self.multi.job_done(token, job());
         }
-        for remove in out.dump_removes {
+        for remove in out.snapshot_removes {
             self.snapshots
                 .remove(&(remove.shard, remove.generation))
                 .expect("a snapshot is removed only once");
         }
-        for read in out.dump_reads {
+        for read in out.snapshot_reads {
             let offset = read.offset as usize;
             let len = read.len as usize;
             let part = self
                 .snapshots
                 .get(&(read.shard, read.generation))
                 .map(|snapshot| snapshot.slice(offset..offset + len));
-            self.multi.dump_read(read.token, part.ok_or("gone".to_owned()));
+            self.multi.snapshot_read(read.token, part.ok_or("gone".to_owned()));
         }
         for (id, answer) in out.answers {
             assert!(self.answers.insert(id, answer).is_none(), "{id:?} is answered twice");
@@ -226,7 +226,7 @@ impl Node {
                 Event::Create(descriptor) => {
                     self.multi.create(due_at, descriptor, Box::new(MemoryStore::new()))
                 }
-                Event::Reply(_, reply) => self.replies.push(reply),
+                Event::Response(_, response) => self.responses.push(response),
                 Event::Frozen(frozen) => self.frozen.push(*frozen),
                 Event::EntriesLost(_, peer) => self.followers_with_lost_entries.push(peer),
                 other => self.events.push(other),
@@ -299,8 +299,8 @@ impl RaftMessages for OneMessage {
 
 fn group_messages(batch: &PeerBatch) -> u64 {
     let beat = batch.beat.as_ref().map_or(0, |beat| beat.groups.len());
-    let reply = batch.beat_reply.as_ref().map_or(0, |reply| reply.groups.len());
-    (beat + reply + batch.messages.len()) as u64
+    let response = batch.beat_reply.as_ref().map_or(0, |response| response.groups.len());
+    (beat + response + batch.messages.len()) as u64
 }
 
 fn entries_of(write: &Record) -> usize {

@@ -37,7 +37,7 @@ pub fn value_at(changes: &Changes, key: u32, at: Index) -> Option<StoredValue> {
     Some(((*value)?, *index))
 }
 
-/// The reply of a state machine to a command that asks for one.
+/// The response of a state machine to a command that asks for one.
 pub const REPLY: &[u8] = &[7; 8 << 10];
 
 /// The results of a replay so far.

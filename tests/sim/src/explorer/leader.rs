@@ -11,16 +11,16 @@ use super::scenario::Features;
 use crate::checker::gaps::GapCauses;
 use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
-use floe_core::op::{HeldView, Op, Reply};
+use floe_core::op::{HeldView, Op, Response};
 use floe_core::views::read_cell::ReadCells;
 use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
-use floe_shard::output::{DumpSave, Output, PersistToken};
+use floe_shard::output::{Output, PersistToken, SnapshotSave};
 use floe_shard::transaction::PauseView;
 use floe_shard::watch::WatchLimits;
 use floe_shard::{
-    CoreAddr, Descriptor, Event, Half, Job, MultiRaft, NodeId, Refusal, RequestId, Route, ShardConfig,
-    ShardId, Split, SplitEvent, StateMachine, open_dump_with,
+    CoreAddr, Descriptor, Event, Half, Job, MultiRaft, NodeId, Rejection, RequestId, Route, ShardConfig,
+    ShardId, Split, SplitEvent, StateMachine, open_snapshot_with,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) enum Input {
     Withdraw(RequestId),
     Persisted(Vec<PersistToken>),
     Job(u64, Job),
-    Save(DumpSave),
+    Save(SnapshotSave),
     Split(Split),
     SplitFinished(ShardId),
 }
@@ -40,7 +40,7 @@ pub(super) enum Input {
 /// The output of a turn.
 #[derive(Default)]
 pub(super) struct TurnOutput {
-    pub replies: Vec<(RequestId, Reply)>,
+    pub responses: Vec<(RequestId, Response)>,
     /// The inputs that complete this turn's writes and jobs, each with the kind of its lane.
     pub completions: Vec<(&'static str, Input)>,
     pub tasks: Vec<Task>,
@@ -139,7 +139,7 @@ impl Leader {
         self.log.state.is_some() && !self.is_parent_waiting
     }
 
-    /// Replaces this leader with a new one on `node`. Returns the requests that are left without a reply.
+    /// Replaces this leader with a new one on `node`. Returns the requests that are left without a response.
     pub fn replace(
         &mut self,
         now: Nanos,
@@ -164,7 +164,7 @@ impl Leader {
         let mut state = self.log.state.clone().expect("only a leader with a log is replaced");
         let mut system = Default::default();
         if let Some(snapshot) = self.log.snapshots.get(&state.generation) {
-            let (head, saved, body) = open_dump_with(snapshot).expect("the snapshot is intact");
+            let (head, saved, body) = open_snapshot_with(snapshot).expect("the snapshot is intact");
             machine.restore(&body).expect("the snapshot is intact");
             state.descriptor = head.descriptor.encode();
             system = saved;
@@ -203,9 +203,9 @@ impl Leader {
         self.cells.refresh(self.shard, &self.multi);
         self.take_output(now, &mut turn);
 
-        for (id, reply) in &mut turn.replies {
+        for (id, response) in &mut turn.responses {
             self.pending.remove(id);
-            *reply = self.cells.views.hold_rest(now, None, std::mem::replace(reply, Reply::Done));
+            *response = self.cells.views.hold_rest(now, None, std::mem::replace(response, Response::Done));
         }
         turn.has_work = self.multi.has_work();
         let timer_at = self.clock.true_time(self.multi.deadline());
@@ -221,9 +221,9 @@ impl Leader {
         match input {
             Input::Request(id, op)
                 if self.serves_unlocked_reads
-                    && let Some((reply, _)) = unlocked_reads::serve(&self.cells, &op, || now) =>
+                    && let Some((response, _)) = unlocked_reads::serve(&self.cells, &op, || now) =>
             {
-                turn.replies.push((id, reply))
+                turn.responses.push((id, response))
             }
             Input::Request(id, op) => {
                 let submitted = match op {
@@ -236,22 +236,22 @@ impl Leader {
                 };
                 match submitted {
                     Ok(()) => _ = self.pending.insert(id),
-                    Err(answer) => turn.replies.push((id, answer.into())),
+                    Err(answer) => turn.responses.push((id, answer.into())),
                 }
             }
             Input::Withdraw(id) => {
                 if multi.withdraw(self.shard, id) {
-                    turn.replies.push((id, Reply::Refused(Refusal::DeadlinePassed)));
+                    turn.responses.push((id, Response::Rejected(Rejection::DeadlinePassed)));
                 }
             }
             Input::Persisted(tokens) => multi.persisted(&tokens),
             Input::Job(token, job) => multi.job_done(token, job()),
-            Input::Save(DumpSave { shard, replica, generation, data, .. }) => {
+            Input::Save(SnapshotSave { shard, replica, generation, data, .. }) => {
                 let mut file = Vec::new();
                 let saved =
                     data.write(&mut file).map(|()| file.len() as u64).map_err(|error| error.to_string());
                 self.log.snapshots.insert(generation, file.into());
-                multi.dump_saved(shard, replica, generation, saved);
+                multi.snapshot_saved(shard, replica, generation, saved);
             }
             Input::Split(split) => multi.order_split(now, split),
             Input::SplitFinished(child) => multi.finish_split(self.shard, child),
@@ -260,7 +260,7 @@ impl Leader {
 
     fn take_output(&mut self, now: Nanos, turn: &mut TurnOutput) {
         let output = &mut self.output;
-        turn.replies.extend(output.answers.drain(..).map(|(id, answer)| (id, answer.into())));
+        turn.responses.extend(output.answers.drain(..).map(|(id, answer)| (id, answer.into())));
         if !output.persists.is_empty() {
             turn.completions.push(("log write", Input::Persisted(std::mem::take(&mut output.persists))));
         }
@@ -269,8 +269,8 @@ impl Leader {
         let mut recoveries = Vec::new();
         for event in std::mem::take(&mut output.events) {
             match event {
-                Event::Reply(id, reply) => turn.replies.push((id, Reply::Leader(reply.into()))),
-                Event::Resumed(id, resumed) => turn.replies.push((id, self.hold_view(now, *resumed))),
+                Event::Response(id, response) => turn.responses.push((id, Response::Leader(response.into()))),
+                Event::Resumed(id, resumed) => turn.responses.push((id, self.hold_view(now, *resumed))),
                 Event::Recover(recovery) => recoveries.push(recovery),
                 Event::Frozen(frozen) => turn.tasks.push(Task::Absorb(frozen)),
                 Event::Job { token, job, .. } => turn.completions.push(("job", Input::Job(token, job))),
@@ -287,12 +287,12 @@ impl Leader {
         }
     }
 
-    fn hold_view(&self, now: Nanos, PauseView { snapshot, index, state, .. }: PauseView) -> Reply {
+    fn hold_view(&self, now: Nanos, PauseView { snapshot, index, state, .. }: PauseView) -> Response {
         let views = &self.cells.views;
         let span = state.range.clone().into();
         let number = views.hold_for_snapshot(now, snapshot, self.shard, state, Default::default());
         let number = number.expect("a scenario takes few snapshots");
-        Reply::View(HeldView { shard: self.shard.0, span, index, node: views.node().0, number }.into())
+        Response::View(HeldView { shard: self.shard.0, span, index, node: views.node().0, number }.into())
     }
 
     /// Tells the checker of watches which changes this leader does not have.

@@ -49,12 +49,12 @@ impl Node {
         self.coordinator = new_coordinator(&self.port, self.index, self.boot_epoch);
     }
 
-    /// Serves a request that is not for a leader. The reply is queued as a [`PortEvent`].
+    /// Serves a request that is not for a leader. The response is queued as a [`PortEvent`].
     pub fn serve(&self, id: RequestId, op: Op, timeout_ns: Nanos) {
         let now = self.port.now();
         let node = self.index;
         let port = self.port.clone();
-        let reply = match op {
+        let response = match op {
             Op::Holder(_, request) => self.cells.views.serve(now, request),
             Op::Read { ref query, .. } => {
                 self.cells.views.read(now, op.view().expect("other reads go to a leader"), query)
@@ -63,12 +63,12 @@ impl Node {
                 let coordinator = self.coordinator.clone();
                 return spawn(async move {
                     let outcome = coordinator.serve(op, now + timeout_ns).await;
-                    let reply = if port.is_dead() { DISCONNECTED } else { outcome.into() };
-                    port.shared.push(PortEvent::Served(id, node, reply));
+                    let response = if port.is_dead() { DISCONNECTED } else { outcome.into() };
+                    port.shared.push(PortEvent::Served(id, node, response));
                 });
             }
         };
-        port.shared.push(PortEvent::Served(id, node, reply));
+        port.shared.push(PortEvent::Served(id, node, response));
     }
 
     pub fn run(&self, task: Task) {

@@ -10,13 +10,13 @@ use crate::workload::transactions::{Checkers, ClientPort, ClientState, expiry};
 use crate::world::clock::{MS, NodeClock};
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::{Refusal, RequestId, StateView, ViewId};
+use floe_shard::{Rejection, RequestId, StateView, ViewId};
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,13 +25,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// Something that a future wants from the explorer.
 pub(super) enum PortEvent {
     Request(Request),
-    /// A node's coordinator has this reply to a request.
-    Served(RequestId, usize, Reply),
+    /// A node's coordinator has this response to a request.
+    Served(RequestId, usize, Response),
     Sleep {
         node: usize,
         until: Nanos,
         slot: Arc<Slot>,
-        reply: Reply,
+        response: Response,
     },
     SplitAt(Bytes),
     ClientEnded,
@@ -127,11 +127,11 @@ impl ExplorerPort {
         self.state.is_dead.load(Relaxed)
     }
 
-    fn reply_after(&self, ns: Nanos, reply: Reply) -> Wait {
+    fn reply_after(&self, ns: Nanos, response: Response) -> Wait {
         let slot = Slot::new();
         let deadline = self.now().saturating_add(ns);
         let until = self.clock.true_time(deadline);
-        self.shared.push(PortEvent::Sleep { node: self.node, until, slot: slot.clone(), reply });
+        self.shared.push(PortEvent::Sleep { node: self.node, until, slot: slot.clone(), response });
         Wait { slot, deadline }
     }
 }
@@ -150,7 +150,7 @@ impl Port for ExplorerPort {
     }
 
     fn sleep(&self, ns: Nanos) -> Wait {
-        self.reply_after(ns, Reply::Done)
+        self.reply_after(ns, Response::Done)
     }
 
     fn routing_table(&self) -> &RoutingTable {
@@ -174,10 +174,10 @@ impl Port for ExplorerPort {
         // The futures of a dead process run to their end, but have no effect.
         if self.is_dead() {
             let reason = "the process is dead".into();
-            return self.reply_after(0, Reply::Refused(Refusal::Unavailable { reason }));
+            return self.reply_after(0, Response::Rejected(Rejection::Unavailable { reason }));
         }
-        if let Some(reply) = self.cells.page_now(&op, || self.now()) {
-            return self.reply_after(0, reply);
+        if let Some(response) = self.cells.page_now(&op, || self.now()) {
+            return self.reply_after(0, response);
         }
         self.state.on_sent(&op);
         let slot = Slot::new();

@@ -8,18 +8,18 @@ use super::leader::Input;
 use super::scheduler::{Lane, Target};
 use super::{Event, Explorer};
 use crate::world::clock::MS;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Cleanup, STEP_VERSION, Token, TransactionStep};
-use floe_shard::{CommandHead, LeaderReply, LeaderRequest, Refusal, RequestId, ShardId, UnknownReason};
+use floe_shard::{CommandHead, LeaderRequest, LeaderResponse, Rejection, RequestId, ShardId, UnknownReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const DISCONNECTED: Reply = Reply::Unknown(UnknownReason::Disconnected);
+pub(super) const DISCONNECTED: Response = Response::Unknown(UnknownReason::Disconnected);
 /// A request stops waiting for a lock this long before its deadline.
 const WITHDRAW_MARGIN_NS: Nanos = 100 * MS;
-/// Printed requests and replies are cut off at this length.
+/// Printed requests and responses are cut off at this length.
 const PRINTED_CHARS_MAX: usize = 240;
 
 /// A request whose sender is waiting.
@@ -37,7 +37,7 @@ pub(super) struct Request {
 
 pub(super) enum Message {
     Request { id: RequestId, target: Target, op: Op, timeout_ns: Nanos },
-    Response(RequestId, Reply),
+    Response(RequestId, Response),
     Retry(RequestId),
     Withdraw(ShardId, RequestId),
     Deadline(RequestId),
@@ -99,7 +99,7 @@ impl Explorer {
         );
     }
 
-    pub(super) fn respond(&mut self, id: RequestId, target: Target, reply: Reply) {
+    pub(super) fn respond(&mut self, id: RequestId, target: Target, reply: Response) {
         let Some(request) = self.requests.pending.get(&id) else { return };
         let lane = Lane { target, kind: request.kind, is_response: true };
         let response = Event::Message(Message::Response(id, reply));
@@ -120,7 +120,7 @@ impl Explorer {
                     }
                 }
             }
-            Message::Response(id, reply) => self.on_response(id, reply),
+            Message::Response(id, response) => self.on_response(id, response),
             Message::Retry(id) => self.send_copy(id),
             Message::Withdraw(shard, id) => {
                 if self.leaders[&shard].multi.blocked_requests() > 0 {
@@ -129,39 +129,39 @@ impl Explorer {
             }
             Message::Deadline(id) => {
                 let Some(request) = self.requests.pending.get(&id) else { return };
-                let reply = if request.is_in_flight && request.op.has_side_effects() {
-                    Reply::Unknown(UnknownReason::DeadlinePassed)
+                let response = if request.is_in_flight && request.op.has_side_effects() {
+                    Response::Unknown(UnknownReason::DeadlinePassed)
                 } else {
-                    Reply::Refused(Refusal::DeadlinePassed)
+                    Response::Rejected(Rejection::DeadlinePassed)
                 };
-                self.finish(id, reply);
+                self.finish(id, response);
             }
         }
     }
 
-    fn on_response(&mut self, id: RequestId, reply: Reply) {
+    fn on_response(&mut self, id: RequestId, response: Response) {
         let Some(request) = self.requests.pending.get_mut(&id) else { return };
         let table = &self.nodes[request.node].cells.routing_table;
         let is_from_leader = matches!(request.target(), Target::Shard(_));
-        if is_from_leader && reply.is_routing_failure() {
-            if let Reply::Refused(Refusal::WrongEpoch { descriptor }) = &reply {
+        if is_from_leader && response.is_routing_failure() {
+            if let Response::Rejected(Rejection::WrongEpoch { descriptor }) = &response {
                 table.learn([&**descriptor]);
             }
             let successor = table.map().successor(request.op.shard()).cloned();
             if let Some(descriptor) = successor.map(Box::new) {
-                return self.finish(id, Reply::Refused(Refusal::WrongEpoch { descriptor }));
+                return self.finish(id, Response::Rejected(Rejection::WrongEpoch { descriptor }));
             }
         }
-        let should_retry = match reply {
-            Reply::Refused(Refusal::NoSuchShard { shard }) => {
+        let should_retry = match response {
+            Response::Rejected(Rejection::NoSuchShard { shard }) => {
                 is_from_leader && table.map().get(shard).is_some()
             }
-            Reply::Refused(Refusal::NotLeader { .. } | Refusal::AskAnother { .. }) => is_from_leader,
-            Reply::Unknown(_) => !request.op.has_side_effects(),
+            Response::Rejected(Rejection::NotLeader { .. } | Rejection::AskAnother { .. }) => is_from_leader,
+            Response::Unknown(_) => !request.op.has_side_effects(),
             _ => false,
         };
         if !should_retry {
-            return self.finish(id, reply);
+            return self.finish(id, response);
         }
         request.is_in_flight = false;
         request.retries += 1;
@@ -169,18 +169,19 @@ impl Explorer {
         self.scheduler.schedule_at(at, Event::Message(Message::Retry(id)));
     }
 
-    fn finish(&mut self, id: RequestId, reply: Reply) {
+    fn finish(&mut self, id: RequestId, response: Response) {
         let request = self.requests.pending.remove(&id).expect("the request is pending");
-        self.scheduler
-            .print(|| shorten(format!("    {} at {} ends with {reply:?}", request.kind, request.target())));
-        if let Reply::Leader(reply) = &reply
-            && let LeaderReply::Pages(found) = &**reply
+        self.scheduler.print(|| {
+            shorten(format!("    {} at {} ends with {response:?}", request.kind, request.target()))
+        });
+        if let Response::Leader(response) = &response
+            && let LeaderResponse::Pages(found) = &**response
             && request.op.as_unlocked_read().is_some()
         {
             let name = if found.pages[0].lock == Token::NONE { "unlocked gets" } else { "locked gets" };
             *self.scheduler.counts.entry(name).or_default() += 1;
         }
-        request.slot.answer(reply);
+        request.slot.answer(response);
     }
 }
 

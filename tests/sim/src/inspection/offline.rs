@@ -12,7 +12,7 @@ use floe_checker::random::Random;
 use floe_core::boot_record::BootRecord;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_os::vfs::DataPath;
-use floe_shard::open_dump;
+use floe_shard::open_snapshot;
 use floe_wal::disk::{DiskCall, DiskError};
 use floe_wal::{Survey, survey_streams};
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ fn inspect(disk: &mut Disk, is_corrupted: bool, random: Random) -> Result<(), St
     for (shard, (survey, state)) in newest {
         let in_file = || disk.content(&snapshot_path(shard, state.replica, state.generation));
         if let Some(Ok((_, body))) =
-            survey.snapshots.get(&shard).cloned().or_else(in_file).map(|snapshot| open_dump(&snapshot))
+            survey.snapshots.get(&shard).cloned().or_else(in_file).map(|snapshot| open_snapshot(&snapshot))
         {
             salvage(&copy, &body, is_corrupted)?;
         }

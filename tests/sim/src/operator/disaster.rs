@@ -36,7 +36,7 @@ use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::Crash;
 use floe_core::placement::recovery::{
-    Recoverer, RecoveryError, RecoveryOptions, RecoveryReply, RecoveryRequest, RecoveryStep, Survey,
+    Recoverer, RecoveryError, RecoveryOptions, RecoveryRequest, RecoveryResponse, RecoveryStep, Survey,
     SurveyPage,
 };
 use floe_raft::Nanos;
@@ -438,9 +438,9 @@ impl Cluster {
                     .serve_recovery(request.clone(), cores)
                     .map_err(|why| Violation::new("recovery", why.to_string()))?
                 {
-                    RecoveryReply::NotYet => continue,
-                    RecoveryReply::Survey(survey, _) => surveys.push(*survey),
-                    RecoveryReply::Stored => {}
+                    RecoveryResponse::NotYet => continue,
+                    RecoveryResponse::Survey(survey, _) => surveys.push(*survey),
+                    RecoveryResponse::Stored => {}
                 }
                 break;
             }

@@ -26,7 +26,7 @@ use crate::world::event::Event;
 use crate::world::hellos::directory_id_of;
 use crate::world::node::Node;
 use crate::world::{World, index};
-use floe_core::placement::{Change, MemberState, MetaReply, MetaRequest, NodeInfo, Registry};
+use floe_core::placement::{Change, MemberState, MetaRequest, MetaResponse, NodeInfo, Registry};
 use floe_core::protocol::control::MetaResult;
 use floe_raft::Nanos;
 use floe_shard::{MemberChange, NodeId, ReplicaRole, Seat, ShardId};
@@ -223,12 +223,12 @@ impl Elastic {
 impl Cluster {
     /// Handles the response to a meta request, or `None` if there is none. A joining node may crash before it has
     /// saved its id, and then asks again.
-    pub(crate) fn on_reply(&mut self, client: ClientId, reply: Option<MetaResult>) {
-        match reply {
+    pub(crate) fn on_response(&mut self, client: ClientId, response: Option<MetaResult>) {
+        match response {
             _ if client == OPERATOR => {}
             // Abandon the join, because the node ids that are assigned after a recovery cannot be used as indexes.
             _ if self.world.disaster_phase.is_recovery_started => {}
-            Some(Ok(MetaReply::Changed(registry))) if self.world.random.percent(70) => {
+            Some(Ok(MetaResponse::Changed(registry))) if self.world.random.percent(70) => {
                 let id = NodeId(self.world.nodes.len() as u64 + 1);
                 let cores = self.world.random.between(1, 2) as u16;
                 let mut node = Node::new(

@@ -179,7 +179,7 @@ fn check_rejects_reads(world: &mut World, node: usize, frozen: &Descriptor) -> R
         if multi.raft(shard).is_some()
             && !matches!(
                 multi.submit_read(now, id, route, query.clone(), Consistency::ANY_AGE),
-                Err(Answer::Refused(_))
+                Err(Answer::Rejected(_))
             )
         {
             is_served.set(true);

@@ -26,7 +26,7 @@ use crate::world::{World, index};
 use floe_core::placement::Change;
 use floe_core::worker::snapshots::snapshot_shard;
 use floe_raft::{Index, Nanos, ReplicaId};
-use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_dump};
+use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_snapshot};
 use floe_wal::disk::DiskCall;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -200,7 +200,7 @@ impl Splits {
                 if self.snapshots_seen.insert((node, incarnation, path.clone()))
                     && disk
                         .snapshot(&path)
-                        .and_then(|snapshot| open_dump(&snapshot).ok())
+                        .and_then(|snapshot| open_snapshot(&snapshot).ok())
                         .is_some_and(|(head, _)| head.mark.index >= *index)
                 {
                     return Err(Violation::new(

@@ -74,7 +74,7 @@ fn draw(random: &mut Random, tuning: &mut CoreTuning) {
         &mut raft.inflight_messages_max,
         &mut raft.peer_reads_max,
         &mut shard.campaigns_per_turn_max,
-        &mut shard.dumps_in_flight,
+        &mut shard.snapshots_in_flight,
         &mut limits.turn_replicas_max,
     ] {
         *count = *random.pick(&[1, 4, 64]);

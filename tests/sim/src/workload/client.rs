@@ -24,7 +24,7 @@ use crate::world::counter;
 use bytes::Bytes;
 use floe_checker::linearizability::{Action, Operation};
 use floe_checker::random::Random;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::routed_request::RoutingKey;
 use floe_raft::Nanos;
 use floe_shard::{Consistency, Descriptor, MemberChange, NodeId, Query, ShardId, Versioned};
@@ -342,7 +342,7 @@ impl Clients {
         &mut self,
         now: Nanos,
         client: ClientId,
-        answer: Option<Reply>,
+        answer: Option<Response>,
         history: &RaftSafetyChecker,
     ) -> Result<bool, Violation> {
         let state = self.clients.get_mut(&client).expect("the client has begun an operation");
@@ -351,17 +351,17 @@ impl Clients {
         let is_executed = matches!(
             answer,
             Some(
-                Reply::Written { .. }
-                    | Reply::ConditionFailed { .. }
-                    | Reply::Value(_)
-                    | Reply::Rows { .. }
-                    | Reply::Done
+                Response::Written { .. }
+                    | Response::ConditionFailed { .. }
+                    | Response::Value(_)
+                    | Response::Rows { .. }
+                    | Response::Done
             )
         );
         match &pending.kind {
             OperationKind::Write { .. } => self.end_write(now, client, &pending, answer, history)?,
             OperationKind::Get { key, consistency } => {
-                if let Some(Reply::Value(value)) = answer {
+                if let Some(Response::Value(value)) = answer {
                     self.record_read(now, client, &pending, *key, value.as_ref(), *consistency, history)?;
                     self.counts.read += 1;
                 } else if is_executed {
@@ -369,7 +369,7 @@ impl Clients {
                 }
             }
             OperationKind::Scan(page) => match answer {
-                Some(Reply::Rows { rows, rest }) => {
+                Some(Response::Rows { rows, rest }) => {
                     self.end_page(now, client, pending.clone(), page, &rows, &rest, history)?;
                 }
                 answer if is_executed => return Err(unexpected_response(&pending, &answer)),
@@ -459,7 +459,7 @@ impl Clients {
     }
 }
 
-fn unexpected_response(pending: &PendingOperation, answer: &Option<Reply>) -> Violation {
+fn unexpected_response(pending: &PendingOperation, answer: &Option<Response>) -> Violation {
     Violation::new("valid response", format!("{:?} was answered with {answer:?}", pending.kind))
 }
 

@@ -14,7 +14,7 @@ use crate::workload::transactions::TRANSACTION_CLIENTS;
 use crate::world::World;
 use crate::world::clock::{MS, SEC};
 use crate::world::event::Event;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::RoutedRequest;
 use floe_core::views::read_cell::ReadCells;
@@ -117,7 +117,7 @@ impl Workload {
 
 impl Cluster {
     /// Handles the response to one copy of a request. `None` means that the node has died.
-    pub(crate) fn on_copy_response(&mut self, client: ClientId, answer: Option<Reply>) {
+    pub(crate) fn on_copy_response(&mut self, client: ClientId, answer: Option<Response>) {
         if TRANSACTION_CLIENTS.contains(&client) {
             return self.on_transaction_response(client, answer);
         }
@@ -128,10 +128,10 @@ impl Cluster {
         let is_disconnected = answer.is_some() && self.world.faults_enabled && self.world.random.percent(3);
         let answer = match answer {
             Some(answer) if !is_disconnected => answer,
-            _ => Reply::Unknown(UnknownReason::Disconnected),
+            _ => Response::Unknown(UnknownReason::Disconnected),
         };
-        let is_in_doubt = matches!(answer, Reply::Unknown(_));
-        match in_flight.routed_request.on_reply(self.now(), answer, &in_flight.cells.routing_table) {
+        let is_in_doubt = matches!(answer, Response::Unknown(_));
+        match in_flight.routed_request.on_response(self.now(), answer, &in_flight.cells.routing_table) {
             Ok(pause) => {
                 let late = if is_in_doubt { *self.world.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };
                 if is_in_doubt || self.world.nodes[in_flight.node].process.is_none() {

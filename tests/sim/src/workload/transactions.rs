@@ -53,7 +53,7 @@ use crate::world::event::Event;
 use crate::world::machine::{Applied, Machine};
 use bytes::Bytes;
 use floe_core::merge;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
@@ -275,7 +275,7 @@ impl Cluster {
             };
             let command =
                 floe_shard::encode_put(epoch, &key, b"last").expect("the command is within the size limits");
-            if let Reply::Written { version } =
+            if let Response::Written { version } =
                 port.send(floe_core::op::Op::Write { shard, command }, port.now() + SEC).await
             {
                 port.harness.after(0, move |cluster| {
@@ -300,8 +300,8 @@ impl Cluster {
     }
 
     /// Handles the response to a transaction's request. `None` means that the node has died.
-    pub(crate) fn on_transaction_response(&mut self, number: ClientId, answer: Option<Reply>) {
-        let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
+    pub(crate) fn on_transaction_response(&mut self, number: ClientId, answer: Option<Response>) {
+        let answer = answer.unwrap_or(Response::Unknown(UnknownReason::Disconnected));
         self.with_harness(|cluster, _| {
             cluster
                 .transactions

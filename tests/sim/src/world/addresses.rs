@@ -22,7 +22,7 @@ use crate::world::node::Node;
 use crate::world::{World, index};
 use floe_core::boot_record::Founding;
 use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
-use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
+use floe_core::protocol::hello::{Hello, HelloIdentity, RejectionCode};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,7 +234,7 @@ impl World {
             known: u32::MAX - 1,
             ..identity.hello(0, 0)
         };
-        self.check_hello_is_rejected(node, foreign, RefusalCode::WrongCluster);
+        self.check_hello_is_rejected(node, foreign, RejectionCode::WrongCluster);
         if let Some(cluster_state) = self.nodes[node].cluster_state().cloned() {
             self.exchange_with_stranger(node, &cluster_state);
         }

@@ -4,7 +4,7 @@ use crate::fault::Fault;
 use crate::fault::older_copy::OlderCopyStep;
 use crate::workload::client::{Call, ClientId};
 use crate::world::network::NetEvent;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::protocol::control::MetaResult;
 use floe_core::seam::Input;
 use floe_core::views::read_cell::Open;
@@ -30,11 +30,11 @@ pub enum Event {
     /// A client begins its next operation.
     Client(ClientId),
     /// A client receives a response, or `None` if the node that it asked has died.
-    Answer(ClientId, Option<Reply>),
+    Answer(ClientId, Option<Response>),
     /// The response to a meta request reaches its sender.
-    MetaReply(ClientId, Box<MetaResult>),
+    MetaResponse(ClientId, Box<MetaResult>),
     /// The response to a transaction's request reaches the transaction.
-    TransactionReply(ClientId, Reply),
+    TransactionResponse(ClientId, Response),
     /// A job that a transaction's future has scheduled is due.
     Job(ClientId),
     /// A client that has loaded a published view checks the lease against its node's clock, and reads. The first

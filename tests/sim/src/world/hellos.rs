@@ -10,7 +10,7 @@ use crate::checker::Violation;
 use crate::operator::upgrade::Upgrade;
 use crate::world::addresses::Endpoint;
 use crate::world::{World, index};
-use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
+use floe_core::protocol::hello::{Hello, HelloIdentity, RejectionCode};
 use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_shard::{CoreAddr, NodeId};
 use std::collections::BTreeMap;
@@ -106,7 +106,12 @@ impl World {
     }
 
     /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
-    pub(crate) fn check_hello_is_rejected(&mut self, node: usize, hello: Hello, expected_code: RefusalCode) {
+    pub(crate) fn check_hello_is_rejected(
+        &mut self,
+        node: usize,
+        hello: Hello,
+        expected_code: RejectionCode,
+    ) {
         let verdict = self.check_hello(node, hello);
         if !verdict.as_ref().is_err_and(|(code, _)| *code == expected_code) {
             let detail = format!("node {} responds with {verdict:?} to {hello:?}", node + 1);
@@ -120,7 +125,7 @@ impl World {
             Some(Endpoint::Node(other)) if other == index(peer) => return true,
             Some(Endpoint::Node(other)) => {
                 self.rare_events.misdirected_handshakes += 1;
-                self.check_hello_is_rejected(other, self.hello_to(node, peer), RefusalCode::WrongTarget);
+                self.check_hello_is_rejected(other, self.hello_to(node, peer), RejectionCode::WrongTarget);
             }
             Some(Endpoint::Stranger) => self.handshake_with_stranger(node, peer),
             None => {}
@@ -147,7 +152,7 @@ impl World {
     /// Whether `receiver` rejects `sender` because it knows that node with a different directory.
     fn rejects(&self, receiver: NodeId, sender: NodeId) -> bool {
         let verdict = self.check_hello_from(index(receiver), index(sender));
-        verdict.is_err_and(|(code, _)| code == RefusalCode::OtherStore)
+        verdict.is_err_and(|(code, _)| code == RejectionCode::OtherStore)
     }
 
     /// Whether any other node knows this one with a different directory.
@@ -174,13 +179,13 @@ impl World {
 
         for [receiver, sender] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.check_hello_from(receiver, sender) else { continue };
-            if code == RefusalCode::OtherStore {
+            if code == RejectionCode::OtherStore {
                 self.report_directory_mismatch(receiver, sender);
             }
-            let copy = if code == RefusalCode::OlderCopy { sender } else { receiver };
-            if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
+            let copy = if code == RejectionCode::OlderCopy { sender } else { receiver };
+            if matches!(code, RejectionCode::OtherStore | RejectionCode::UnknownNode) {
                 self.retry_connection_later(pair);
-            } else if code == RefusalCode::WrongCluster {
+            } else if code == RejectionCode::WrongCluster {
                 self.record_violation(Violation::new(
                     "identity",
                     format!("a node of the same cluster is rejected: {why}"),

@@ -7,12 +7,12 @@ use crate::world::event::Event;
 use crate::world::network::{Delivery, receive};
 use crate::world::node::Node;
 use crate::world::{World, index};
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::codec::{Batch, encode_batch};
 use floe_core::seam::Input;
 use floe_core::tuning::CoreTuning;
-use floe_shard::{CoreAddr, MultiRaft, Refusal, RequestId, ShardId};
+use floe_shard::{CoreAddr, MultiRaft, Rejection, RequestId, ShardId};
 use std::sync::Arc;
 
 impl World {
@@ -60,8 +60,8 @@ impl World {
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {
-            let refusal = Refusal::Unavailable { reason: "nobody is there".to_owned() };
-            return self.queue.after(MS, Event::Answer(client, Some(Reply::Refused(refusal))));
+            let rejection = Rejection::Unavailable { reason: "nobody is there".to_owned() };
+            return self.queue.after(MS, Event::Answer(client, Some(Response::Rejected(rejection))));
         };
         let core = request.shard().core(process.cores.len() as u16);
         let state = &mut process.cores[usize::from(core)];

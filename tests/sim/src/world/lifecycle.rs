@@ -12,10 +12,10 @@ use crate::world::clock::{MS, SEC, US};
 use crate::world::disk::Crash;
 use crate::world::event::Event;
 use crate::world::node::Node;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::seam::{Failure, Input};
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, Refusal};
+use floe_shard::{CoreAddr, Rejection};
 
 impl World {
     /// Ends a node's process. Everything in memory is lost, and its clients get no responses.
@@ -65,7 +65,7 @@ impl World {
         self.queue.after(20 * SEC, Event::Kill(node, incarnation));
     }
 
-    /// Rejects the requests that arrived after a core's last turn, as `mailbox::Mailbox::refuse_posts` does.
+    /// Rejects the requests that arrived after a core's last turn, as `mailbox::Mailbox::reject_posts` does.
     pub(crate) fn reject_late_requests(&mut self, node: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
@@ -74,8 +74,8 @@ impl World {
                     && let Some((client, _)) = core.clients.remove(&id)
                 {
                     let reason = "the core has stopped".to_owned();
-                    let refusal = Reply::Refused(Refusal::Unavailable { reason });
-                    self.queue.after(5 * US, Event::Answer(client, Some(refusal)));
+                    let rejection = Response::Rejected(Rejection::Unavailable { reason });
+                    self.queue.after(5 * US, Event::Answer(client, Some(rejection)));
                 }
             }
         }

@@ -27,7 +27,7 @@ pub use model_store::ModelStore;
 use crate::plan::{FaultKind, RunPlan};
 use crate::world::clock::MS;
 use bytes::Bytes;
-use floe_shard::open_dump;
+use floe_shard::open_snapshot;
 
 /// Which state machines the shards of a run have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Machine {
 
 /// Returns the tree that a snapshot file names, if any.
 pub(crate) fn tree_of(snapshot: &Bytes) -> Option<u64> {
-    let (_, body) = open_dump(snapshot).ok()?;
+    let (_, body) = open_snapshot(snapshot).ok()?;
     let of_model = model_store::TreeRef::decode(&body).map(|name| name.tree);
     of_model
         .or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)

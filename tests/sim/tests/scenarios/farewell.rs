@@ -5,17 +5,17 @@
 
 use floe_checker::random::Random;
 use floe_core::boot_record::{BootstrapStage, Founding};
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::op::{Envelope, Op, OpClass};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{FrameKind, OutFrame};
-use floe_core::protocol::control::{ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlMessage, ControlRequest, ControlResponse};
 use floe_core::seam::{Effects, Event, Input};
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::{Worker, WorkerConfig};
 use floe_raft::Nanos;
 use floe_shard::command::encode_put;
-use floe_shard::{CoreAddr, MemoryStore, NodeId, Refusal, RequestId, ShardConfig, ShardId, pre_split};
+use floe_shard::{CoreAddr, MemoryStore, NodeId, Rejection, RequestId, ShardConfig, ShardId, pre_split};
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::{Disk, DiskProfile};
 use floe_sim::world::network::receive_any;
@@ -28,7 +28,7 @@ const SHARD: ShardId = ShardId(1);
 const NODE: ShardId = ShardId(0);
 const ME: NodeId = NodeId(1);
 const PEER: CoreAddr = CoreAddr { node: NodeId(2), core: 0 };
-const WRITTEN: Reply = Reply::Written { version: 9 };
+const WRITTEN: Response = Response::Written { version: 9 };
 
 /// Core 0 of node 1, with its disk.
 struct Core {
@@ -37,7 +37,7 @@ struct Core {
     calls: Vec<u64>,
     inputs: Vec<Input>,
     now: Nanos,
-    answers: Vec<(RequestId, Reply)>,
+    answers: Vec<(RequestId, Response)>,
     has_stopped: bool,
 }
 
@@ -114,7 +114,7 @@ impl Core {
             self.receive(Envelope::Response {
                 id,
                 class: OpClass::Shard,
-                reply: Reply::Refused(Refusal::NoSuchShard { shard: NODE }),
+                response: Response::Rejected(Rejection::NoSuchShard { shard: NODE }),
             });
         }
         sent_to_peer
@@ -127,9 +127,12 @@ impl Core {
         }
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Farewell => return vec![farewell()],
-            ControlMessage::Request { id, request: ControlRequest::Bootstrap, .. } => self.receive_control(
-                &ControlMessage::Reply(id, Ok(ControlReply::Bootstrap(BootstrapStage::Bootstrapped, None))),
-            ),
+            ControlMessage::Request { id, request: ControlRequest::Bootstrap, .. } => {
+                self.receive_control(&ControlMessage::Response(
+                    id,
+                    Ok(ControlResponse::Bootstrap(BootstrapStage::Bootstrapped, None)),
+                ))
+            }
             other => panic!("{other:?}"),
         }
         Vec::new()
@@ -170,7 +173,7 @@ fn farewell() -> Envelope {
     Envelope::Response {
         id: u64::MAX,
         class: OpClass::Shard,
-        reply: Reply::Refused(Refusal::NotLeader { leader: None }),
+        response: Response::Rejected(Rejection::NotLeader { leader: None }),
     }
 }
 
@@ -197,14 +200,17 @@ fn stopping_core_sends_farewell_after_its_last_response_and_awaits_the_reply() {
     let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
     assert_matches!(
         sent_to_peer[0],
-        Envelope::Response { id: 7, class: OpClass::Shard, reply: Reply::Written { .. } },
+        Envelope::Response { id: 7, class: OpClass::Shard, response: Response::Written { .. } },
         "{sent_to_peer:?}"
     );
     assert_eq!(sent_to_peer[1..], [farewell()]);
     // The peer sent this request before it received the farewell.
     core.receive(forwarded(8));
     let refused = |message: &Envelope| {
-        matches!(message, Envelope::Response { id: 8, class: OpClass::Shard, reply: Reply::Refused(_) })
+        matches!(
+            message,
+            Envelope::Response { id: 8, class: OpClass::Shard, response: Response::Rejected(_) }
+        )
     };
     assert!(core.turn().iter().all(refused));
     assert!(!core.has_stopped, "the peer may not have read it yet");
@@ -251,7 +257,7 @@ fn request_unanswered_at_a_farewell_is_retried() {
     assert_eq!(core.answers, [], "nothing is in doubt");
     core.inputs.push(Input::Arriving { from: PEER });
     let Envelope::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
-    core.receive(Envelope::Response { id: again, class: OpClass::Shard, reply: WRITTEN });
+    core.receive(Envelope::Response { id: again, class: OpClass::Shard, response: WRITTEN });
     core.turn();
     assert_eq!(core.answers, [(id, WRITTEN)]);
 }
@@ -261,7 +267,7 @@ fn request_unanswered_at_a_farewell_is_retried() {
 fn farewell_is_never_sent_in_the_same_turn_as_a_response() {
     let mut core = stopping_core();
     let is_unknown_outcome = |message: &Envelope| {
-        matches!(message, Envelope::Response { id: 7, class: OpClass::Shard, reply: Reply::Unknown(_) })
+        matches!(message, Envelope::Response { id: 7, class: OpClass::Shard, response: Response::Unknown(_) })
     };
     let turn = (0..10_000)
         .map(|_| core.turn())

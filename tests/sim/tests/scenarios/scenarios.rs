@@ -2,7 +2,7 @@
 //! run: each shard accepts new writes, all operations get a response, the replicas are equal, and the history is
 //! linearizable.
 
-use floe_core::op::{Envelope, OpClass, Reply};
+use floe_core::op::{Envelope, OpClass, Response};
 use floe_core::seam::Input;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId, Rest, ShardConfig};
@@ -290,7 +290,7 @@ fn a_lagging_follower_catches_up_through_a_snapshot() {
         let mut plan = RunPlan::quiet(seed, 3);
         plan.shard.flush_log_bytes = 4 << 10;
         plan.shard.log_bytes_max = 8 << 10;
-        plan.shard.dump_chunk_bytes = 4 << 10;
+        plan.shard.snapshot_chunk_bytes = 4 << 10;
         plan
     };
     on_plans(plan, |cluster| {
@@ -439,7 +439,7 @@ fn incomplete_snapshots_are_removed_after_a_full_disk() {
             let snapshots = files.iter().filter(|(path, _)| path.starts_with("dump/"));
             for (path, _) in snapshots.clone() {
                 let content = cluster.world.node(node).disk.content(path).expect("it is listed");
-                assert!(floe_shard::open_dump(&content).is_ok(), "{path} is truncated");
+                assert!(floe_shard::open_snapshot(&content).is_ok(), "{path} is truncated");
             }
             let replicas = Vec::from_iter(snapshots.filter_map(|(path, _)| Some(path.rsplit_once("-g")?.0)));
             assert!(replicas.is_sorted_by(|one, next| one < next), "a replica has two snapshots: {files:?}");
@@ -521,10 +521,10 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
             let leader = cluster.world.leader(shard).unwrap();
             let other = (leader + 1) % 3;
             for (client, answer) in [
-                (FIRST_PROBE_CLIENT + 1, Reply::Done),
-                (FIRST_PROBE_CLIENT + 2, Reply::Value(None)),
-                (FIRST_PROBE_CLIENT + 3, Reply::Written { version: 1 }),
-                (FIRST_PROBE_CLIENT + 4, Reply::Rows { rows: Vec::new(), rest: Rest::More }),
+                (FIRST_PROBE_CLIENT + 1, Response::Done),
+                (FIRST_PROBE_CLIENT + 2, Response::Value(None)),
+                (FIRST_PROBE_CLIENT + 3, Response::Written { version: 1 }),
+                (FIRST_PROBE_CLIENT + 4, Response::Rows { rows: Vec::new(), rest: Rest::More }),
             ] {
                 let now = cluster.now();
                 let before = cluster.workload.clients.counts;
@@ -539,7 +539,7 @@ fn response_of_the_wrong_type_makes_a_write_unknown_and_fails_a_read() {
                 // flight are ignored.
                 let numbers = (0..64).flat_map(|usage| (0..4).map(move |slot| usage << 32 | slot));
                 let envelopes = numbers
-                    .map(|id| Envelope::Response { id, class: OpClass::Shard, reply: answer.clone() })
+                    .map(|id| Envelope::Response { id, class: OpClass::Shard, response: answer.clone() })
                     .collect();
                 let forged = floe_core::protocol::codec::Batch { envelopes, ..Default::default() };
                 for _ in 0..5 {

@@ -6,7 +6,7 @@ use crate::fixture::{GUARD, client_at, start_cluster, temp_dir};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
-use floe_core::op::{Envelope, Op, Reply};
+use floe_core::op::{Envelope, Op, Response};
 use floe_core::views::held_views::VIEWS_MAX;
 use std::assert_matches;
 use std::io::Write;
@@ -213,7 +213,8 @@ fn scan_rejected_as_busy_holds_no_view() {
     while responses < 400 {
         for message in next_responses(&mut slow_reader) {
             responses += 1;
-            pages += usize::from(matches!(message, Envelope::Response { reply: Reply::Rows { .. }, .. }));
+            pages +=
+                usize::from(matches!(message, Envelope::Response { response: Response::Rows { .. }, .. }));
         }
     }
     // Only the scans that got their page hold a view.

@@ -3,10 +3,10 @@
 use crate::clients::remote::{cluster_with, connect_raw};
 use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
 use floe::{BusyReason, Consistency, Query, ShardId};
-use floe_core::op::{Envelope, Op, Reply};
+use floe_core::op::{Envelope, Op, Response};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
-use floe_shard::Refusal;
+use floe_shard::Rejection;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -71,9 +71,10 @@ fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
     while values + rejected < GETS {
         for message in next_responses(&mut slow_reader) {
             match message {
-                Envelope::Response { reply: Reply::Value(Some(_)), .. } => values += 1,
+                Envelope::Response { response: Response::Value(Some(_)), .. } => values += 1,
                 Envelope::Response {
-                    reply: Reply::Refused(Refusal::Busy(BusyReason::Transport)), ..
+                    response: Response::Rejected(Rejection::Busy(BusyReason::Transport)),
+                    ..
                 } => rejected += 1,
                 other => panic!("{other:?}"),
             }

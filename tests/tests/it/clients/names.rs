@@ -3,7 +3,7 @@
 
 use crate::docs::containers::in_namespaces;
 use crate::fixture::{Process, address, stdout_of, temp_dir};
-use floe::transport::{HELLO_LEN, REPLY_LEN};
+use floe::transport::{HELLO_LEN, RESPONSE_LEN};
 use floe_tests::ports::free_ports;
 use std::fs;
 use std::io::{self, Read};
@@ -78,7 +78,7 @@ fn client_skips_node_that_hangs_after_hello() {
         let mut client = first.accept()?.0;
         let mut node = TcpStream::connect(node)?;
         io::copy(&mut (&client).take(HELLO_LEN as u64), &mut node)?;
-        io::copy(&mut (&node).take(REPLY_LEN as u64), &mut client)?;
+        io::copy(&mut (&node).take(RESPONSE_LEN as u64), &mut client)?;
         io::copy(&mut client, &mut io::sink())
     });
     // The relayed hello identifies the leader, so a write might be sent to the hung connection and end with an unknown

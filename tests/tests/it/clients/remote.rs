@@ -8,7 +8,7 @@ use floe::transport::Hello;
 use floe::{
     Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
-use floe_core::op::{Envelope, OpClass, Reply};
+use floe_core::op::{Envelope, OpClass, Response};
 use floe_core::protocol::codec::{Info, encode_info};
 use floe_core::protocol::control::listing::Lookup;
 use std::assert_matches;
@@ -36,7 +36,7 @@ pub(crate) fn connect_raw(address: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     socket.write_all(&Hello::of_client(0).encode()).unwrap();
-    let mut reply = [0; floe::transport::REPLY_LEN];
+    let mut reply = [0; floe::transport::RESPONSE_LEN];
     socket.read_exact(&mut reply).unwrap();
     assert_eq!(reply[8..10], [0, 0], "the hello must be accepted");
     socket
@@ -174,7 +174,7 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let bad = [
         floe_core::protocol::codec::encode(&beat).parts.concat(),
         frame(vec![floe_shard::peer::PeerMessage::Raft { shard, epoch, message: vote }]),
-        Envelope::encode(vec![Envelope::Response { id: 1, class: OpClass::Shard, reply: Reply::Done }])
+        Envelope::encode(vec![Envelope::Response { id: 1, class: OpClass::Shard, response: Response::Done }])
             .concat(),
         encode_info(&Info::RetiredAskMap).unwrap(),
         vec![0xFF; 4096],

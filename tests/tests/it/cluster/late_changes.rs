@@ -2,7 +2,7 @@
 //! node that was frozen. Each test records a client's requests, undoes their effects, and then replays them.
 
 use crate::fixture::{GUARD, address, await_cluster, await_settled, client_at, join, small, temp_dir};
-use floe::transport::{HELLO_LEN, REPLY_LEN};
+use floe::transport::{HELLO_LEN, RESPONSE_LEN};
 use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{FrameKind, HEADER_LEN};
@@ -44,7 +44,7 @@ fn messages_in(from: &mut impl Read) -> Option<usize> {
     let (head, kind) = codec::parse_client_header(&header).unwrap();
     body.resize(head.body_len(), 0);
     from.read_exact(&mut body).unwrap();
-    let is_call = |message| matches!(message, ControlMessage::Request { .. } | ControlMessage::Reply(..));
+    let is_call = |message| matches!(message, ControlMessage::Request { .. } | ControlMessage::Response(..));
     Some(usize::from(kind == FrameKind::Control && is_call(ControlMessage::decode(&body).unwrap())))
 }
 
@@ -54,7 +54,7 @@ fn replay(node: &Engine, sent: &[u8]) {
     let mut stream = TcpStream::connect(node.address().unwrap()).unwrap();
     stream.set_read_timeout(Some(GUARD)).unwrap();
     stream.write_all(hello).unwrap();
-    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    stream.read_exact(&mut [0; RESPONSE_LEN]).unwrap();
     stream.write_all(frames).unwrap();
     let mut open: usize = std::iter::from_fn(|| messages_in(&mut frames)).sum();
     assert!(open > 0, "no request went through the tap");

@@ -4,11 +4,11 @@ use std::assert_matches;
 
 use crate::fixture::{small, temp_dir};
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
-use floe_shard::{CommandHead, Refusal, Split, UnknownReason, encode, pre_split};
+use floe_shard::{CommandHead, Rejection, Split, UnknownReason, encode, pre_split};
 
 #[test]
 fn addition_sees_earlier_changes_in_batch_and_fails_like_a_condition() {
@@ -50,13 +50,13 @@ fn forgotten_write_is_renumbered_unless_an_earlier_attempt_is_in_doubt() {
     let handle = ClientSession::new(7);
     let mut routed_request = routed_request(WriteBatch::new().add("a", 1));
     routed_request.make_exactly_once(handle.open(10).unwrap());
-    let forgotten = |horizon| Reply::Refused(Refusal::Forgotten { horizon });
-    routed_request.on_reply(0, forgotten(500), &routing_table).unwrap();
+    let forgotten = |horizon| Response::Rejected(Rejection::Forgotten { horizon });
+    routed_request.on_response(0, forgotten(500), &routing_table).unwrap();
     let (Op::Write { command, .. }, _) = routed_request.copy(|| 0) else { panic!() };
     assert_eq!(CommandHead::split(&command).unwrap().0.stamp.unwrap().number, 501);
-    let doubt = Reply::Unknown(UnknownReason::Disconnected);
-    routed_request.on_reply(0, doubt.clone(), &routing_table).unwrap();
-    assert_eq!(routed_request.on_reply(0, forgotten(900), &routing_table), Err(doubt));
+    let doubt = Response::Unknown(UnknownReason::Disconnected);
+    routed_request.on_response(0, doubt.clone(), &routing_table).unwrap();
+    assert_eq!(routed_request.on_response(0, forgotten(900), &routing_table), Err(doubt));
     assert_eq!(
         Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(),
         1023,
@@ -73,12 +73,13 @@ fn open_ended_range_delete_is_not_truncated_by_split() {
     let routing_table = RoutingTable::new(&shards);
     routing_table.learn(&halves[1..]);
     assert!(routing_table.has_gaps());
-    for (start, routed) in
-        [("a", Err(Reply::Refused(Refusal::SpansShards { boundary: "m".into() }))), ("n", Ok(ShardId(2)))]
-    {
+    for (start, routed) in [
+        ("a", Err(Response::Rejected(Rejection::SpansShards { boundary: "m".into() }))),
+        ("n", Ok(ShardId(2))),
+    ] {
         let mut routed_request = routed_request(WriteBatch::new().delete_range(start, ""));
-        let refusal = Refusal::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
-        assert_eq!(routed_request.on_reply(0, Reply::Refused(refusal), &routing_table), Ok(0));
+        let refusal = Rejection::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
+        assert_eq!(routed_request.on_response(0, Response::Rejected(refusal), &routing_table), Ok(0));
         assert_eq!(
             routed_request.reroute(&routing_table).map(|()| routed_request.copy(|| 0).0.shard()),
             routed

@@ -4,12 +4,12 @@ use crate::fixture::{
     GUARD, NamedCounters, address, await_settled, await_that, client_of, side_by_side, small, temp_dir,
 };
 use floe::machine::Machines;
-use floe::transport::{Hello, REPLY_LEN};
+use floe::transport::{Hello, RESPONSE_LEN};
 use floe::{
     Bytes, Client, Consistency, Engine, EngineBuilder, ReadError, ScanOptions, ShardId, VALUE_BYTES_MAX,
     WriteError,
 };
-use floe_core::op::{Envelope, Op, Reply};
+use floe_core::op::{Envelope, Op, Response};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::{CommandHead, Stamp};
@@ -135,7 +135,7 @@ fn built_in_store_rejects_custom_queries() {
 }
 
 /// Sends the same exactly-once command on every call, like a client that retries after a lost response.
-fn send_duplicate(engine: &Engine) -> Reply {
+fn send_duplicate(engine: &Engine) -> Response {
     let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
     let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
     let request = Op::Write { shard: ShardId(1), command };
@@ -143,7 +143,7 @@ fn send_duplicate(engine: &Engine) -> Reply {
     let messages = vec![Envelope::Request { id: 1, remaining_ns, op: request }];
     let mut stream = std::net::TcpStream::connect(engine.address().unwrap()).unwrap();
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
-    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    stream.read_exact(&mut [0; RESPONSE_LEN]).unwrap();
     stream.write_all(&Envelope::encode(messages).concat()).unwrap();
     let mut header = [0; HEADER_LEN];
     let mut body = rkyv::util::AlignedVec::<16>::new();
@@ -151,7 +151,7 @@ fn send_duplicate(engine: &Engine) -> Reply {
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
     match codec::decode_client_batch(Bytes::from_owner(body)).unwrap().messages.remove(0).into_envelope() {
-        Some(Envelope::Response { reply: answer, .. }) => answer,
+        Some(Envelope::Response { response: answer, .. }) => answer,
         other => panic!("{other:?}"),
     }
 }
@@ -164,7 +164,7 @@ fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
         let engine = open();
         assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
         let first = send_duplicate(&engine);
-        assert_matches!(&first, Reply::Value(Some(reply)) if reply.value == "1");
+        assert_matches!(&first, Response::Value(Some(reply)) if reply.value == "1");
         assert_eq!(add(&engine.client(), "once"), "2");
         assert_eq!(send_duplicate(&engine), first);
         fill_log(&engine.client(), "b", 20);

@@ -4,14 +4,14 @@
 use crate::fixture::{address, eventually, holds, put_pipelined, side_by_side, start_cluster, temp_dir};
 use crate::storage::disk_space::has_tables;
 use floe::testing::Cluster;
-use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
+use floe::transport::{HelloIdentity, HelloResponse, RESPONSE_LEN};
 use floe::{
     BusyReason, Client, CommandError, Config, Consistency, Engine, LsmSettings, MemberChange, NodeId,
     OpenError, ReadError, ScanOptions, Seat, ShardId, Store, UnknownReason, WriteBatch, WriteError,
     WriteOutcome,
 };
 use floe_core::boot_record::BootRecord;
-use floe_core::op::{Envelope, OpClass, Reply};
+use floe_core::op::{Envelope, OpClass, Response};
 use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -357,7 +357,7 @@ fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
 fn random_bytes_on_node_port_do_not_disrupt_cluster() {
     let cluster = cluster(1);
     let mut random = floe_checker::random::Random::new(0xBAD);
-    let mut awaiting_reply = Vec::new();
+    let mut awaiting_response = Vec::new();
     for at in 0..40 {
         let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
         let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();
@@ -366,10 +366,10 @@ fn random_bytes_on_node_port_do_not_disrupt_cluster() {
             // This client goes silent but stays connected, which must not block others.
             std::mem::forget(socket);
         } else if at % 4 == 1 {
-            awaiting_reply.push(socket);
+            awaiting_response.push(socket);
         }
     }
-    for mut socket in awaiting_reply {
+    for mut socket in awaiting_response {
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let _ = socket.read(&mut [0; 64]);
     }
@@ -385,13 +385,13 @@ fn connect_as(dir: &Path, to: &str) -> TcpStream {
     let hello = floe::transport::Hello { has_postscript: true, target: NodeId(3), ..hello };
     let mut socket = TcpStream::connect(to).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let mut reply = [0; REPLY_LEN];
+    let mut reply = [0; RESPONSE_LEN];
     for part in [&hello.encode()[..], &hello.postscript()] {
         socket.write_all(part).unwrap();
         socket.read_exact(&mut reply).unwrap();
     }
-    let reply = HelloReply::parse(&reply).unwrap();
-    assert_matches!(reply, HelloReply::Accepted(_));
+    let reply = HelloResponse::parse(&reply).unwrap();
+    assert_matches!(reply, HelloResponse::Accepted(_));
     socket
 }
 
@@ -402,7 +402,7 @@ fn truncated_peer_frame_closes_only_its_connection() {
     let first = cluster.dir(1);
     // The test connects in node 1's place. If that node were running, it would reconnect and replace the connection.
     cluster.stop(1);
-    let messages = vec![Envelope::Response { id: u64::MAX, class: OpClass::Shard, reply: Reply::Done }];
+    let messages = vec![Envelope::Response { id: u64::MAX, class: OpClass::Shard, response: Response::Done }];
     let frame = Envelope::encode(messages).concat();
     let mut fastest = Duration::MAX;
     for cut in (1..frame.len()).step_by(3) {

@@ -5,7 +5,7 @@ use super::{Ca, connect};
 use crate::fixture::{GUARD, address, eventually, holds, small, temp_dir, verify_and_overwrite};
 use floe::cli::authority::DAY_S;
 use floe::tls::Holder;
-use floe::transport::{HELLO_LEN, Hello, HelloIdentity, HelloReply, REPLY_LEN, RefusalCode};
+use floe::transport::{HELLO_LEN, Hello, HelloIdentity, HelloResponse, RESPONSE_LEN, RejectionCode};
 use floe::{Client, Config, Engine, NodeId, ReadError, Tls};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
@@ -48,15 +48,15 @@ pub fn dial(
     )
 }
 
-fn exchange(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<HelloReply> {
-    let mut reply = [0; REPLY_LEN];
+fn exchange(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<HelloResponse> {
+    let mut reply = [0; RESPONSE_LEN];
     stream.write_all(&hello.encode())?;
     stream.read_exact(&mut reply)?;
     if hello.has_postscript {
         stream.write_all(&hello.postscript())?;
         stream.read_exact(&mut reply)?;
     }
-    Ok(HelloReply::parse(&reply).unwrap())
+    Ok(HelloResponse::parse(&reply).unwrap())
 }
 
 /// Returns a hello from this node, with a store id that the node never had.
@@ -93,10 +93,9 @@ impl Target {
         assert!(message.contains(why), "{message}");
     }
 
-    fn assert_rejects_hello(&self, files: &Tls, hello: &Hello, code: RefusalCode, why: &str) {
+    fn assert_rejects_hello(&self, files: &Tls, hello: &Hello, code: RejectionCode, why: &str) {
         let reply = exchange(&mut self.dial(Some(files)), hello).unwrap();
-        let is_expected =
-            matches!(&reply, HelloReply::Refused { code: got, text } if *got == code && text.contains(why));
+        let is_expected = matches!(&reply, HelloResponse::Refused { code: got, text } if *got == code && text.contains(why));
         assert!(is_expected, "{reply:?}");
     }
 
@@ -152,7 +151,7 @@ fn client_certificate_cannot_impersonate_node() {
         target.assert_rejects_hello(
             &target.ca.client(name, Some("admin")),
             &hello_of(1),
-            RefusalCode::Tls,
+            RejectionCode::Tls,
             &why,
         );
     }
@@ -168,12 +167,12 @@ fn node_certificate_cannot_impersonate_another_node() {
     target.assert_rejects_hello(
         &second,
         &hello_of(1),
-        RefusalCode::Tls,
+        RejectionCode::Tls,
         "the certificate of node 2 can't speak as node 1",
     );
     // Under its own id, the node passes the certificate check and is rejected only for its store id.
     let own = Hello { has_postscript: true, target: NodeId(3), ..hello_of(2) };
-    target.assert_rejects_hello(&second, &own, RefusalCode::OtherStore, "a different data directory");
+    target.assert_rejects_hello(&second, &own, RejectionCode::OtherStore, "a different data directory");
     assert!(
         error_from_impostor(&second, 1, &target.app)
             .contains("the certificate of node 2 can't speak as node 1")
@@ -200,7 +199,7 @@ fn error_from_impostor(files: &Tls, node: u64, client: &Tls) -> String {
         let mut stream =
             StreamOwned::new(ServerConnection::new(Arc::new(config)).unwrap(), listener.accept()?.0);
         stream.read_exact(&mut [0; HELLO_LEN])?;
-        stream.write_all(&HelloReply::Accepted(hello_of(node)).encode())
+        stream.write_all(&HelloResponse::Accepted(hello_of(node)).encode())
     });
     let message = Client::connect_with(&[address], client).expect_err("the impostor was trusted").to_string();
     // The server may fail, because the client may have aborted the handshake.
@@ -214,7 +213,7 @@ fn client_without_certificate_is_rejected() {
     let message = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
     assert!(message.contains("CertificateRequired"), "{message}");
     let mut with_one = target.dial(Some(&target.app));
-    assert_matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloReply::Accepted(_)));
+    assert_matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloResponse::Accepted(_)));
     assert_eq!(with_one.conn.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     target.assert_still_serves();
 }
@@ -226,8 +225,8 @@ fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     assert!(message.contains("accepts only TLS: a command needs --ca, --cert and --key"), "{message}");
     for hello in [hello_of(1), Hello::of_client(0)] {
         let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();
-        let HelloReply::Refused { code, text } = &reply else { panic!("{reply:?}") };
-        assert!(*code == RefusalCode::Tls && text.ends_with("`[tls]`"), "{reply:?}");
+        let HelloResponse::Refused { code, text } = &reply else { panic!("{reply:?}") };
+        assert!(*code == RejectionCode::Tls && text.ends_with("`[tls]`"), "{reply:?}");
     }
     target.assert_still_serves();
 }

@@ -7,18 +7,18 @@ use crate::fixture::{
 };
 use floe::machine::Machines;
 use floe::remote::Connector;
-use floe::transport::{Hello, REPLY_LEN};
+use floe::transport::{Hello, RESPONSE_LEN};
 use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
 use floe_core::op::{Envelope, Op};
-use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
+use floe_core::placement::{Change, MetaRequest, MetaResponse, NodeInfo};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::HEADER_LEN;
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse};
 use floe_shard::transaction::{Cleanup, TransactionStep};
-use floe_shard::{LeaderRequest, MemoryStore, Refusal};
+use floe_shard::{LeaderRequest, MemoryStore, Rejection};
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -164,7 +164,7 @@ fn default_role_can_be_restricted() {
 fn exchange(engine: &Engine, files: &Tls, frame: &[u8]) -> Bytes {
     let mut stream = dial(engine.address().unwrap(), "floe-node", &files.ca, Some(files));
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
-    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    stream.read_exact(&mut [0; RESPONSE_LEN]).unwrap();
     stream.write_all(frame).unwrap();
     let mut header = [0; HEADER_LEN];
     let mut body = rkyv::util::AlignedVec::<16>::new();
@@ -240,7 +240,7 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
             replies[..],
             [Envelope::Response {
                 id: 1,
-                reply: floe_core::op::Reply::Refused(Refusal::BadCommand { .. }),
+                response: floe_core::op::Response::Rejected(Rejection::BadCommand { .. }),
                 ..
             }]
         );
@@ -252,11 +252,11 @@ fn send_meta_request(
     engine: &Engine,
     files: &Tls,
     question: &MetaRequest,
-) -> Result<ControlReply, ControlError> {
+) -> Result<ControlResponse, ControlError> {
     let request = ControlRequest::Meta(question.clone());
     let message = ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request };
     match ControlMessage::decode(&exchange(engine, files, &message.encode().unwrap())) {
-        Ok(ControlMessage::Reply(_, reply)) => reply,
+        Ok(ControlMessage::Response(_, reply)) => reply,
         other => panic!("{other:?}"),
     }
 }
@@ -281,7 +281,7 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
         files,
         &MetaRequest::Gossip(shown, None),
     ) {
-        Ok(ControlReply::Meta(MetaReply::Gossip(node_infos, Some(registry)))) => (node_infos, registry),
+        Ok(ControlResponse::Meta(MetaResponse::Gossip(node_infos, Some(registry)))) => (node_infos, registry),
         other => panic!("{other:?}"),
     };
     let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {
@@ -303,9 +303,9 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
         let losses = Box::new(floe_core::placement::recovery::Losses { recovered_at, nodes: [9].into() });
         let request = ControlRequest::Losses(losses.clone());
         let frame = ControlMessage::Request { id: 1, remaining_ns: 0, request }.encode().unwrap();
-        let known = ControlReply::Losses(if is_trusted { losses } else { Box::default() });
+        let known = ControlResponse::Losses(if is_trusted { losses } else { Box::default() });
         let reply = ControlMessage::decode(&exchange(&first, files, &frame)).unwrap();
-        assert_eq!(reply, ControlMessage::Reply(1, Ok(known)));
+        assert_eq!(reply, ControlMessage::Response(1, Ok(known)));
     }
     drop(second);
 }

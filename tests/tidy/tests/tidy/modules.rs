@@ -34,9 +34,15 @@ fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
         let Some(from) = module(root, source) else { continue };
         for (_, line) in &source.lines {
             let code = line.split("//").next().unwrap_or(line);
+            let is_next_to_siblings = !folder.is_empty() && !source.path[root.len()..].contains('/');
+            let code = if is_next_to_siblings { code.replace("super::", &prefix) } else { code.to_owned() };
             for rest in code.split(&prefix).skip(1) {
                 let to = first_name(rest);
-                assert!(!rest.starts_with('{'), "{}: one `use crate::` per module: {line}", source.path);
+                assert!(
+                    !folder.is_empty() || !rest.starts_with('{'),
+                    "{}: one `use crate::` per module: {line}",
+                    source.path
+                );
                 if to != from && modules.contains(to) {
                     imports.entry(from.into()).or_default().insert(to.into());
                 }
@@ -50,6 +56,7 @@ fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
 fn modules_depend_on_each_other_in_one_direction() {
     assert_no_cycle(imports("engine/src/"), "driver", "mailbox");
     assert_no_cycle(imports(CORE), "worker", "seam");
+    assert_no_cycle(imports("engine/core/src/placement/"), "placement_driver", "planner");
     assert_no_cycle(imports("bench/src/"), "read_write", "load");
     assert_no_cycle(imports("shard/src/message/"), "request", "query");
     assert_no_cycle(imports("shard/src/state/"), "outbox", "output");

@@ -3,7 +3,7 @@
 
 use crate::expiry::sweep::sweep_slice;
 use crate::expiry::tasks::Sweep;
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::routing::port::MS;
 use crate::routing::routing_table::RoutingTable;
 use crate::routing::slot::{Slot, Wait};
@@ -12,10 +12,10 @@ use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
 use floe_shard::transaction::{Page, Span, Token};
-use floe_shard::watch::{ChangesFound, ChangesReply, ChangesRequest};
+use floe_shard::watch::{ChangesFound, ChangesRequest, ChangesResponse};
 use floe_shard::{
-    BusyReason, CommandResult, KeyRange, LeaderReply, LeaderRequest, MemoryStore, NodeId, Query, QueryResult,
-    StateMachine, UnknownReason, WriteBatch, encode, pre_split, split_head,
+    BusyReason, CommandResult, KeyRange, LeaderRequest, LeaderResponse, MemoryStore, NodeId, Query,
+    QueryResult, StateMachine, UnknownReason, WriteBatch, encode, pre_split, split_head,
 };
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -28,7 +28,7 @@ const PAGE_ROWS: u32 = 8000;
 const OLD: u64 = 1;
 
 #[derive(Default)]
-struct State {
+struct ShardRows {
     store: MemoryStore,
     version: u64,
     now: Nanos,
@@ -37,20 +37,20 @@ struct State {
 
 struct Shard {
     routing_table: RoutingTable,
-    state: Mutex<State>,
+    state: Mutex<ShardRows>,
 }
 
 fn key(row: u32) -> Bytes {
     Bytes::copy_from_slice(&row.to_be_bytes())
 }
 
-impl State {
-    fn apply(&mut self, command: &[u8]) -> Reply {
+impl ShardRows {
+    fn apply(&mut self, command: &[u8]) -> Response {
         self.version += 1;
         let at = Mark { term: 1, index: self.version };
         match self.store.apply(at, split_head(command).unwrap().1, &KeyRange::all()) {
-            CommandResult::Written => Reply::Written { version: self.version },
-            CommandResult::ConditionFailed(condition) => Reply::ConditionFailed { condition },
+            CommandResult::Written => Response::Written { version: self.version },
+            CommandResult::ConditionFailed(condition) => Response::ConditionFailed { condition },
             other => panic!("{other:?}"),
         }
     }
@@ -104,8 +104,9 @@ impl StubPort for Shard {
                     panic!("{request:?}")
                 };
                 let found = ChangesFound::Page(state.page(span, PAGE_ROWS, *through));
-                let reply = LeaderReply::Changes(ChangesReply { origin: 1, version: 0, found }.into());
-                ready(Reply::Leader(reply.into()))
+                let response =
+                    LeaderResponse::Changes(ChangesResponse { origin: 1, version: 0, found }.into());
+                ready(Response::Leader(response.into()))
             }
             other => panic!("{other:?}"),
         }
@@ -122,8 +123,8 @@ struct SweepResult {
 }
 
 /// Sweeps all old rows. Each round trip takes 300 ms, so there are several slices. `intervene` is called with each
-/// batch's number before it is applied, and may reply in its place.
-fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<Reply>) -> SweepResult {
+/// batch's number before it is applied, and may response in its place.
+fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut ShardRows) -> Option<Response>) -> SweepResult {
     let routing_table = RoutingTable::new(&pre_split(&[NodeId(1)], 1, 1));
     let shard = Arc::new(Shard { routing_table, state: Mutex::default() });
     shard.state.lock().put(0..ROWS);
@@ -152,10 +153,10 @@ fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<R
         shard.state.lock().now += 300 * MS;
         for (command, slot) in in_flight {
             let mut state = shard.state.lock();
-            let reply = intervene(batches, &mut state).unwrap_or_else(|| state.apply(&command));
+            let response = intervene(batches, &mut state).unwrap_or_else(|| state.apply(&command));
             batches += 1;
             drop(state);
-            slot.answer(reply);
+            slot.answer(response);
         }
     }
     let rest = sweep.rest.get().unwrap().clone();
@@ -210,12 +211,12 @@ fn sweep_finishes_although_a_row_is_renewed_before_each_batch() {
 
 #[test]
 fn batch_rejected_as_busy_is_resent() {
-    let run = sweep(4, |batch, _| (batch % 3 == 0).then(|| Reply::busy(BusyReason::Requests)));
+    let run = sweep(4, |batch, _| (batch % 3 == 0).then(|| Response::busy(BusyReason::Requests)));
     assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
 }
 
 #[test]
 fn failed_sweep_reports_all_rows_that_may_remain() {
-    let run = sweep(4, |batch, _| (batch >= 5).then_some(Reply::Unknown(UnknownReason::Disconnected)));
+    let run = sweep(4, |batch, _| (batch >= 5).then_some(Response::Unknown(UnknownReason::Disconnected)));
     assert_eq!(run.rest, Some(Span::Range(key(5 * 1024).into(), "".into())));
 }

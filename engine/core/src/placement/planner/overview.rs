@@ -2,8 +2,9 @@
 
 use super::{BALANCED_GAP_DIVISOR, CONCERNS, Host, Planner};
 use crate::placement::directory::Listing;
+use crate::placement::limits::mebibytes;
 use crate::placement::registry::{Balance, MoveRecord};
-use crate::placement::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, mebibytes};
+use crate::placement::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState};
 use crate::placement::sweep::{PlanningInputs, Sweep};
 
 impl Planner<'_> {

@@ -24,7 +24,7 @@ use crate::placement::registry::Registry;
 /// A recovery skips at least this many shard ids.
 const SHARDS_AHEAD: u64 = 50_000;
 /// A recovery skips at least this many versions.
-pub(super) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
+pub(crate) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
 /// Epochs continue from this multiple of the next shard id, so that recording one number covers both.
 const EPOCHS_PER_SHARD_ID: u64 = 100;
 

@@ -44,7 +44,7 @@ fn cancelled_move_is_undone_and_delayed_cancel_does_not_affect_next_move() {
     order_move(&mut cluster);
     assert_matches!(
         cluster.placement_driver.answer(cluster.now, &cancel_request, &mut cluster.registry),
-        Ok(MetaReply::Version(_))
+        Ok(MetaResponse::Version(_))
     );
     assert!(cluster.change(Change::Cancel(1)).is_err(), "a cancel without a version is rejected");
     assert_eq!(replicas(&cluster.run(5)), [0, 1, 1, 1]);

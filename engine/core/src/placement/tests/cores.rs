@@ -110,5 +110,5 @@ fn splits_get_ids_above_the_chosen_ones_and_initial_boundaries_are_not_automatic
     let highest = *shards.keys().max().unwrap();
     assert!(highest > 288 && registry.next_shard == highest + 1);
     let keys = Vec::from_iter(shards.values().map(|shard| shard.range.start.to_vec()));
-    assert_eq!(registry.automatic_among(&keys, &directory), MetaReply::Automatic(Vec::new()));
+    assert_eq!(registry.automatic_among(&keys, &directory), MetaResponse::Automatic(Vec::new()));
 }

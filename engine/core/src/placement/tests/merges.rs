@@ -19,9 +19,9 @@ fn merge_request_waits_for_unreported_split_at_its_key() {
             let version = cluster.registry.version;
             submit(&mut cluster, MetaRequest::ChangeAt(Some(version), Change::Cancel(1)));
         }
-        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::NotYet);
+        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaResponse::NotYet);
         cluster.run(3);
-        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::Shard(2));
-        assert_matches!(submit(&mut cluster, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..));
+        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaResponse::Shard(2));
+        assert_matches!(submit(&mut cluster, MetaRequest::Merge(None, "x".into())), MetaResponse::Ranges(..));
     }
 }

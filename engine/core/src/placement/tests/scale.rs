@@ -1,7 +1,8 @@
 //! Tests of clusters with more shards than one *slice*, which is what the planner examines in one pass.
 
 use super::*;
-use crate::placement::planner::{MOVE_RECORDS_MAX, MOVES_MAX};
+use crate::placement::limits::MOVE_RECORDS_MAX;
+use crate::placement::planner::MOVES_MAX;
 use crate::placement::registry::MoveRecord;
 
 /// Creates a settled cluster of three nodes, each with a replica of every shard.
@@ -82,7 +83,7 @@ fn reply_to_split_with_many_keys_is_paginated() {
     let mut keys = Vec::from_iter(cluster.shards[2..].iter().map(|shard| shard.range.start.to_vec()));
     let mut listed = BTreeSet::new();
     loop {
-        let reply = cluster
+        let response = cluster
             .placement_driver
             .answer(
                 cluster.now,
@@ -90,8 +91,8 @@ fn reply_to_split_with_many_keys_is_paginated() {
                 &mut cluster.registry,
             )
             .unwrap();
-        assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
-        let MetaReply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
+        assert!(pack(&response).len() < 512 << 10, "a reply of {} bytes", pack(&response).len());
+        let MetaResponse::Ranges(next, shards) = response else { panic!("{response:?}") };
         listed.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));
         if next == 0 {
             break;

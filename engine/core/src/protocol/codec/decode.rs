@@ -9,13 +9,13 @@ pub(super) mod peer;
 
 use super::wire::*;
 use super::{CodecError, PROLOGUE_LEN, u32_at};
-use crate::op::{Envelope, Op, OpClass, Reply};
+use crate::op::{Envelope, Op, OpClass, Response};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{
-    BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Rest, Row, Seat,
+    BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Rejection, Rest, Row, Seat,
     UnknownReason, Versioned, ViewId,
 };
 use floe_shard::{Epoch, NodeId, Route, ShardId};
@@ -140,9 +140,11 @@ impl<'a> Columns<'a> {
                 remaining_ns: remaining_ns.to_native(),
                 op: self.request(request)?,
             },
-            ArchivedWireMessage::Answer { id, answer } => {
-                Envelope::Response { id: id.to_native(), class: OpClass::Shard, reply: self.answer(answer)? }
-            }
+            ArchivedWireMessage::Answer { id, answer } => Envelope::Response {
+                id: id.to_native(),
+                class: OpClass::Shard,
+                response: self.answer(answer)?,
+            },
             _ => return Ok(None),
         }))
     }
@@ -159,24 +161,24 @@ impl<'a> Columns<'a> {
                 let message = Message { from, to, term, body: self.body(body, term)? };
                 PeerMessage::Raft { shard, epoch: Epoch { range, membership }, message }
             }
-            Row::DumpOffer { route, term, generation, mark: at, len } => {
+            Row::SnapshotOffer { route, term, generation, mark: at, len } => {
                 let (shard, from, to) = ids(route)?;
                 let term = term.to_native();
                 let generation = generation.to_native();
                 let len = len.to_native();
-                PeerMessage::DumpOffer { shard, from, to, term, generation, mark: mark(at), len }
+                PeerMessage::SnapshotOffer { shard, from, to, term, generation, mark: mark(at), len }
             }
-            Row::DumpPull { route, generation, offset, len } => {
+            Row::SnapshotPull { route, generation, offset, len } => {
                 let (shard, from, to) = ids(route)?;
                 let generation = generation.to_native();
                 let offset = offset.to_native();
-                PeerMessage::DumpPull { shard, from, to, generation, offset, len: len.to_native() }
+                PeerMessage::SnapshotPull { shard, from, to, generation, offset, len: len.to_native() }
             }
-            Row::DumpChunk { route, generation, offset } => {
+            Row::SnapshotChunk { route, generation, offset } => {
                 let (shard, from, to) = ids(route)?;
                 let generation = generation.to_native();
                 let offset = offset.to_native();
-                PeerMessage::DumpChunk { shard, from, to, generation, offset, data: self.payload()? }
+                PeerMessage::SnapshotChunk { shard, from, to, generation, offset, data: self.payload()? }
             }
             Row::Placement { route, descriptor } => {
                 let (shard, from, to) = ids(route)?;
@@ -184,7 +186,7 @@ impl<'a> Columns<'a> {
                 PeerMessage::Placement { shard, from, to, descriptor }
             }
             Row::ShortRows(_) => return Err(CodecError::Inconsistent("only cores exchange short rows")),
-            Row::ShortRequests(_) | Row::ShortAnswers(_) => {
+            Row::ShortRequests(_) | Row::ShortResponses(_) => {
                 return Err(CodecError::Inconsistent("only clients and gateways exchange these rows"));
             }
             Row::Request { .. } | Row::Answer { .. } => unreachable!("`envelope` decodes these rows"),
@@ -347,18 +349,18 @@ impl<'a> Columns<'a> {
         rows.iter().map(change).collect()
     }
 
-    fn answer(&mut self, answer: &ArchivedWireAnswer) -> Result<Reply> {
-        use ArchivedWireAnswer as Row;
-        let refusal = match answer {
-            Row::Written { version } => return Ok(Reply::Written { version: version.to_native() }),
+    fn answer(&mut self, answer: &ArchivedWireResponse) -> Result<Response> {
+        use ArchivedWireResponse as Row;
+        let rejection = match answer {
+            Row::Written { version } => return Ok(Response::Written { version: version.to_native() }),
             Row::ConditionFailed { condition } => {
-                return Ok(Reply::ConditionFailed { condition: condition.to_native() });
+                return Ok(Response::ConditionFailed { condition: condition.to_native() });
             }
-            Row::NoValue => return Ok(Reply::Value(None)),
+            Row::NoValue => return Ok(Response::Value(None)),
             Row::Value { version } => {
                 let version = version.to_native();
                 let value = self.payload()?;
-                return Ok(Reply::Value(Some(Versioned { version, value })));
+                return Ok(Response::Value(Some(Versioned { version, value })));
             }
             Row::Rows { rows, more, view } => {
                 let rest = match view_of(view) {
@@ -366,37 +368,37 @@ impl<'a> Columns<'a> {
                     None if *more => Rest::More,
                     None => Rest::Nothing,
                 };
-                return Ok(Reply::Rows { rows: self.rows(rows.to_native())?, rest });
+                return Ok(Response::Rows { rows: self.rows(rows.to_native())?, rest });
             }
-            Row::Done => return Ok(Reply::Done),
-            Row::Unknown { reason } => return Ok(Reply::Unknown(unknown_reason(*reason)?)),
-            Row::Busy { reason } => Refusal::Busy(busy_reason(*reason)?),
+            Row::Done => return Ok(Response::Done),
+            Row::Unknown { reason } => return Ok(Response::Unknown(unknown_reason(*reason)?)),
+            Row::Busy { reason } => Rejection::Busy(busy_reason(*reason)?),
             Row::NotLeader { leader } => {
-                Refusal::NotLeader { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
+                Rejection::NotLeader { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
             }
             Row::WrongEpoch { descriptor } => {
-                Refusal::WrongEpoch { descriptor: Box::new(self.descriptor(descriptor)?) }
+                Rejection::WrongEpoch { descriptor: Box::new(self.descriptor(descriptor)?) }
             }
             Row::OutOfRange { descriptor } => {
-                Refusal::OutOfRange { descriptor: Box::new(self.descriptor(descriptor)?) }
+                Rejection::OutOfRange { descriptor: Box::new(self.descriptor(descriptor)?) }
             }
-            Row::NoSuchShard { shard } => Refusal::NoSuchShard { shard: ShardId(shard.to_native()) },
-            Row::BadCommand => Refusal::BadCommand { reason: self.text()? },
-            Row::Overwritten => Refusal::Overwritten,
-            Row::DeadlinePassed => Refusal::DeadlinePassed,
-            Row::Unavailable => Refusal::Unavailable { reason: self.text()? },
-            Row::TooStale { age_ns } => Refusal::TooStale { age: age_of(age_ns.to_native()) },
-            Row::Forgotten { horizon } => Refusal::Forgotten { horizon: horizon.to_native() },
-            Row::Denied => Refusal::Denied { reason: self.text()? },
+            Row::NoSuchShard { shard } => Rejection::NoSuchShard { shard: ShardId(shard.to_native()) },
+            Row::BadCommand => Rejection::BadCommand { reason: self.text()? },
+            Row::Overwritten => Rejection::Overwritten,
+            Row::DeadlinePassed => Rejection::DeadlinePassed,
+            Row::Unavailable => Rejection::Unavailable { reason: self.text()? },
+            Row::TooStale { age_ns } => Rejection::TooStale { age: age_of(age_ns.to_native()) },
+            Row::Forgotten { horizon } => Rejection::Forgotten { horizon: horizon.to_native() },
+            Row::Denied => Rejection::Denied { reason: self.text()? },
             Row::Locked { leader } => {
-                Refusal::Locked { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
+                Rejection::Locked { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
             }
-            Row::Aborted => Refusal::Aborted,
-            Row::ViewGone => Refusal::ViewGone,
-            Row::BadChange => Refusal::BadChange { reason: self.text()? },
-            Row::NotAMember { node } => Refusal::NotAMember { node: NodeId(node.to_native()) },
+            Row::Aborted => Rejection::Aborted,
+            Row::ViewGone => Rejection::ViewGone,
+            Row::BadChange => Rejection::BadChange { reason: self.text()? },
+            Row::NotAMember { node } => Rejection::NotAMember { node: NodeId(node.to_native()) },
         };
-        Ok(Reply::Refused(refusal))
+        Ok(Response::Rejected(rejection))
     }
 
     fn rows(&mut self, count: u32) -> Result<Vec<Row>> {

@@ -8,14 +8,14 @@ use super::archive::frame_head;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN};
 use crate::error::explain;
-use crate::op::{Envelope, Op, Reply};
+use crate::op::{Envelope, Op, Response};
 use crate::protocol::codec::{Batch, OutFrame};
 use bytes::Bytes;
 use floe_os::throttled;
 use floe_raft::{Ack, Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::peer::{Beat, BeatReply, PeerBatch, PeerMessage};
-use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest, ViewId};
+use floe_shard::request::{BusyReason, Consistency, Query, Rejection, Rest, ViewId};
 use floe_shard::{Epoch, ShardId};
 use floe_wal::Gather;
 use std::time::Duration;
@@ -81,9 +81,9 @@ fn message_bytes(message: &PeerMessage) -> usize {
             }
             _ => 0,
         },
-        PeerMessage::DumpOffer { .. } | PeerMessage::DumpPull { .. } => 0,
+        PeerMessage::SnapshotOffer { .. } | PeerMessage::SnapshotPull { .. } => 0,
         PeerMessage::Placement { descriptor, .. } => descriptor_bytes(descriptor),
-        PeerMessage::DumpChunk { data, .. } => payload_bytes(data.len()),
+        PeerMessage::SnapshotChunk { data, .. } => payload_bytes(data.len()),
     };
     ROW_BYTES + ITEM_BYTES + extra
 }
@@ -92,22 +92,22 @@ fn message_bytes(message: &PeerMessage) -> usize {
 fn envelope_bytes(envelope: &Envelope) -> usize {
     let extra = match envelope {
         Envelope::Request { op, .. } => payload_bytes(op.size()) + ITEM_BYTES,
-        Envelope::Response { reply, .. } => match reply {
-            Reply::Value(Some(value)) => payload_bytes(value.value.len()),
-            Reply::Rows { rows, .. } => {
+        Envelope::Response { response, .. } => match response {
+            Response::Value(Some(value)) => payload_bytes(value.value.len()),
+            Response::Rows { rows, .. } => {
                 rows.iter().map(|row| row.key.len() + row.value.value.len() + 2 * ITEM_BYTES).sum()
             }
-            Reply::Refused(Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor }) => {
-                descriptor_bytes(descriptor)
-            }
-            Reply::Refused(
-                Refusal::BadCommand { reason }
-                | Refusal::Unavailable { reason }
-                | Refusal::BadChange { reason }
-                | Refusal::Denied { reason },
+            Response::Rejected(
+                Rejection::WrongEpoch { descriptor } | Rejection::OutOfRange { descriptor },
+            ) => descriptor_bytes(descriptor),
+            Response::Rejected(
+                Rejection::BadCommand { reason }
+                | Rejection::Unavailable { reason }
+                | Rejection::BadChange { reason }
+                | Rejection::Denied { reason },
             ) => payload_bytes(reason.len()),
-            Reply::Refused(refusal @ (Refusal::Stopped | Refusal::SpansShards { .. })) => {
-                payload_bytes(explain(refusal).len())
+            Response::Rejected(rejection @ (Rejection::Stopped | Rejection::SpansShards { .. })) => {
+                payload_bytes(explain(rejection).len())
             }
             _ => 0,
         },
@@ -175,10 +175,10 @@ impl Encoder {
         {
             self.meta.beat = Some(wire_beat(beat));
         }
-        if let Some(reply) = &batch.beat_reply
-            && self.reserve(BEAT_BYTES + reply.groups.len() * BEAT_ROW_BYTES)
+        if let Some(response) = &batch.beat_reply
+            && self.reserve(BEAT_BYTES + response.groups.len() * BEAT_ROW_BYTES)
         {
-            self.meta.beat_reply = Some(wire_beat_reply(reply));
+            self.meta.beat_reply = Some(wire_beat_reply(response));
         }
         for message in batch.messages.iter() {
             self.push(message);
@@ -200,8 +200,8 @@ impl Encoder {
                 Envelope::Request { id, remaining_ns, ref op } => {
                     WireMessage::Request { id, unused: 0, remaining_ns, request: self.request(op) }
                 }
-                Envelope::Response { id, ref reply, .. } => {
-                    WireMessage::Answer { id, answer: self.answer(reply) }
+                Envelope::Response { id, ref response, .. } => {
+                    WireMessage::Answer { id, answer: self.answer(response) }
                 }
             };
             self.meta.messages.push(row);
@@ -315,7 +315,7 @@ impl Encoder {
         self.payloads.put_payload(bytes, COPY_BYTES_MAX);
     }
 
-    fn with_text(&mut self, text: &str, row: WireAnswer) -> WireAnswer {
+    fn with_text(&mut self, text: &str, row: WireResponse) -> WireResponse {
         self.meta.lens.push(narrow(text.len()));
         self.payloads.put(text.as_bytes());
         self.payloads.pad(text.len());
@@ -330,8 +330,8 @@ impl Encoder {
                 message.term,
                 self.body(&message.body),
             ),
-            PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len } => {
-                WireMessage::DumpOffer {
+            PeerMessage::SnapshotOffer { shard, from, to, term, generation, mark, len } => {
+                WireMessage::SnapshotOffer {
                     route: route(*shard, *from, *to),
                     term: *term,
                     generation: *generation,
@@ -339,15 +339,17 @@ impl Encoder {
                     len: *len,
                 }
             }
-            PeerMessage::DumpPull { shard, from, to, generation, offset, len } => WireMessage::DumpPull {
-                route: route(*shard, *from, *to),
-                generation: *generation,
-                offset: *offset,
-                len: *len,
-            },
-            PeerMessage::DumpChunk { shard, from, to, generation, offset, data } => {
+            PeerMessage::SnapshotPull { shard, from, to, generation, offset, len } => {
+                WireMessage::SnapshotPull {
+                    route: route(*shard, *from, *to),
+                    generation: *generation,
+                    offset: *offset,
+                    len: *len,
+                }
+            }
+            PeerMessage::SnapshotChunk { shard, from, to, generation, offset, data } => {
                 self.push_payload(data);
-                WireMessage::DumpChunk {
+                WireMessage::SnapshotChunk {
                     route: route(*shard, *from, *to),
                     generation: *generation,
                     offset: *offset,
@@ -492,16 +494,18 @@ impl Encoder {
         }
     }
 
-    fn answer(&mut self, reply: &Reply) -> WireAnswer {
-        match reply {
-            Reply::Written { version } => WireAnswer::Written { version: *version },
-            Reply::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
-            Reply::Value(None) => WireAnswer::NoValue,
-            Reply::Value(Some(value)) => {
-                self.push_payload(&value.value);
-                WireAnswer::Value { version: value.version }
+    fn answer(&mut self, response: &Response) -> WireResponse {
+        match response {
+            Response::Written { version } => WireResponse::Written { version: *version },
+            Response::ConditionFailed { condition } => {
+                WireResponse::ConditionFailed { condition: *condition }
             }
-            Reply::Rows { rows, rest } => {
+            Response::Value(None) => WireResponse::NoValue,
+            Response::Value(Some(value)) => {
+                self.push_payload(&value.value);
+                WireResponse::Value { version: value.version }
+            }
+            Response::Rows { rows, rest } => {
                 for row in rows {
                     self.push_payload(&row.key);
                     self.push_payload(&row.value.value);
@@ -512,49 +516,49 @@ impl Encoder {
                     Rest::Nothing | Rest::More | Rest::In(_) => None,
                 };
                 let more = *rest != Rest::Nothing;
-                WireAnswer::Rows { rows: narrow(rows.len()), more, view: wire_view(view) }
+                WireResponse::Rows { rows: narrow(rows.len()), more, view: wire_view(view) }
             }
-            Reply::Done => WireAnswer::Done,
-            Reply::Refused(refusal) => self.refusal(refusal),
-            Reply::Unknown(reason) => WireAnswer::Unknown { reason: *reason as u8 },
-            Reply::Leader(_)
-            | Reply::View(_)
-            | Reply::Snapshot(_)
-            | Reply::Checkpoints(_)
-            | Reply::Meta(_) => self.answer(&Reply::MISMATCHED),
+            Response::Done => WireResponse::Done,
+            Response::Rejected(rejection) => self.rejection(rejection),
+            Response::Unknown(reason) => WireResponse::Unknown { reason: *reason as u8 },
+            Response::Leader(_)
+            | Response::View(_)
+            | Response::Snapshot(_)
+            | Response::Checkpoints(_)
+            | Response::Meta(_) => self.answer(&Response::MISMATCHED),
         }
     }
 
-    fn refusal(&mut self, refusal: &Refusal) -> WireAnswer {
-        match refusal {
-            Refusal::Busy(reason) => WireAnswer::Busy { reason: *reason as u8 },
-            Refusal::NotLeader { leader } => WireAnswer::NotLeader { leader: leader.map(|node| node.0) },
-            Refusal::WrongEpoch { descriptor } => {
-                WireAnswer::WrongEpoch { descriptor: self.descriptor(descriptor) }
+    fn rejection(&mut self, rejection: &Rejection) -> WireResponse {
+        match rejection {
+            Rejection::Busy(reason) => WireResponse::Busy { reason: *reason as u8 },
+            Rejection::NotLeader { leader } => WireResponse::NotLeader { leader: leader.map(|node| node.0) },
+            Rejection::WrongEpoch { descriptor } => {
+                WireResponse::WrongEpoch { descriptor: self.descriptor(descriptor) }
             }
-            Refusal::OutOfRange { descriptor } => {
-                WireAnswer::OutOfRange { descriptor: self.descriptor(descriptor) }
+            Rejection::OutOfRange { descriptor } => {
+                WireResponse::OutOfRange { descriptor: self.descriptor(descriptor) }
             }
-            Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard } => {
-                WireAnswer::NoSuchShard { shard: shard.0 }
+            Rejection::NoSuchShard { shard } | Rejection::AskAnother { shard } => {
+                WireResponse::NoSuchShard { shard: shard.0 }
             }
-            Refusal::BadCommand { reason } => self.with_text(reason, WireAnswer::BadCommand),
-            Refusal::Overwritten => WireAnswer::Overwritten,
-            Refusal::DeadlinePassed => WireAnswer::DeadlinePassed,
-            Refusal::Unavailable { reason } => self.with_text(reason, WireAnswer::Unavailable),
-            Refusal::NotAMember { node } => WireAnswer::NotAMember { node: node.0 },
-            Refusal::TooStale { age } => {
-                WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
+            Rejection::BadCommand { reason } => self.with_text(reason, WireResponse::BadCommand),
+            Rejection::Overwritten => WireResponse::Overwritten,
+            Rejection::DeadlinePassed => WireResponse::DeadlinePassed,
+            Rejection::Unavailable { reason } => self.with_text(reason, WireResponse::Unavailable),
+            Rejection::NotAMember { node } => WireResponse::NotAMember { node: node.0 },
+            Rejection::TooStale { age } => {
+                WireResponse::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
             }
-            Refusal::Forgotten { horizon } => WireAnswer::Forgotten { horizon: *horizon },
-            Refusal::Denied { reason } => self.with_text(reason, WireAnswer::Denied),
-            Refusal::Locked { leader } => WireAnswer::Locked { leader: leader.map(|node| node.0) },
-            Refusal::Aborted => WireAnswer::Aborted,
-            Refusal::ViewGone => WireAnswer::ViewGone,
-            Refusal::BadChange { reason } => self.with_text(reason, WireAnswer::BadChange),
-            Refusal::Merging => WireAnswer::Busy { reason: BusyReason::MemberChange as u8 },
-            Refusal::Stopped | Refusal::SpansShards { .. } => {
-                self.with_text(&explain(refusal), WireAnswer::Unavailable)
+            Rejection::Forgotten { horizon } => WireResponse::Forgotten { horizon: *horizon },
+            Rejection::Denied { reason } => self.with_text(reason, WireResponse::Denied),
+            Rejection::Locked { leader } => WireResponse::Locked { leader: leader.map(|node| node.0) },
+            Rejection::Aborted => WireResponse::Aborted,
+            Rejection::ViewGone => WireResponse::ViewGone,
+            Rejection::BadChange { reason } => self.with_text(reason, WireResponse::BadChange),
+            Rejection::Merging => WireResponse::Busy { reason: BusyReason::MemberChange as u8 },
+            Rejection::Stopped | Rejection::SpansShards { .. } => {
+                self.with_text(&explain(rejection), WireResponse::Unavailable)
             }
         }
     }
@@ -635,10 +639,10 @@ fn wire_beat(beat: &Beat) -> WireBeat {
     }
 }
 
-fn wire_beat_reply(reply: &BeatReply) -> WireBeatReply {
-    let rows = &reply.groups;
+fn wire_beat_reply(response: &BeatReply) -> WireBeatReply {
+    let rows = &response.groups;
     WireBeatReply {
-        boot_epoch: reply.boot_epoch,
+        boot_epoch: response.boot_epoch,
         shards: rows.iter().map(|row| row.shard.0).collect(),
         from: rows.iter().map(|row| row.from.get()).collect(),
         to: rows.iter().map(|row| row.to.get()).collect(),

@@ -12,7 +12,7 @@ use super::archive::frame_head;
 use super::encode::wire_consistency;
 use super::wire::*;
 use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
-use crate::op::{OP_BYTES, Op, Reply};
+use crate::op::{OP_BYTES, Op, Response};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Consistency, Query, Versioned};
@@ -98,16 +98,16 @@ impl UnlockedGet {
 
 /// The response to a successful plain request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlainAnswer {
+pub enum PlainResponse {
     Written { version: u64 },
     Value(Option<Versioned>),
 }
 
-impl From<PlainAnswer> for Reply {
-    fn from(answer: PlainAnswer) -> Self {
+impl From<PlainResponse> for Response {
+    fn from(answer: PlainResponse) -> Self {
         match answer {
-            PlainAnswer::Written { version } => Self::Written { version },
-            PlainAnswer::Value(value) => Self::Value(value),
+            PlainResponse::Written { version } => Self::Written { version },
+            PlainResponse::Value(value) => Self::Value(value),
         }
     }
 }
@@ -182,23 +182,24 @@ impl PlainFrames {
         // A lower age is always safe.
         let age_us = u32::try_from(age_ns / 1_000).unwrap_or(u32::MAX);
         let kind = match found {
-            Some(_) => ShortAnswerKind::UnlockedValue { len: value.len() as u16, age_us },
-            None => ShortAnswerKind::UnlockedNoValue { age_us },
+            Some(_) => ShortResponseKind::UnlockedValue { len: value.len() as u16, age_us },
+            None => ShortResponseKind::UnlockedNoValue { age_us },
         };
-        self.push_short_answer(ShortAnswer { id, version, kind }, value);
+        self.push_short_answer(ShortResponse { id, version, kind }, value);
     }
 
     /// Adds the response to a write.
     pub fn written(&mut self, id: u64, version: u64) {
-        self.push_short_answer(ShortAnswer { id, version, kind: ShortAnswerKind::Written }, &[]);
+        self.push_short_answer(ShortResponse { id, version, kind: ShortResponseKind::Written }, &[]);
     }
 
     /// Adds the response to a get, which has found a version and a value, or nothing.
     pub fn value(&mut self, id: u64, found: Option<(u64, &[u8])>) {
         let (version, value) = found.unwrap_or_default();
         let len = value.len() as u16;
-        let kind = if found.is_some() { ShortAnswerKind::Value { len } } else { ShortAnswerKind::NoValue };
-        self.push_short_answer(ShortAnswer { id, version, kind }, value);
+        let kind =
+            if found.is_some() { ShortResponseKind::Value { len } } else { ShortResponseKind::NoValue };
+        self.push_short_answer(ShortResponse { id, version, kind }, value);
     }
 
     #[inline]
@@ -212,10 +213,10 @@ impl PlainFrames {
     }
 
     #[inline]
-    fn push_short_answer(&mut self, row: ShortAnswer, payload: &[u8]) {
+    fn push_short_answer(&mut self, row: ShortResponse, payload: &[u8]) {
         match self.rows.last_mut() {
-            Some(WireMessage::ShortAnswers(run)) => run.push(row),
-            _ => self.begin_run(WireMessage::ShortAnswers, row),
+            Some(WireMessage::ShortResponses(run)) => run.push(row),
+            _ => self.begin_run(WireMessage::ShortResponses, row),
         }
         self.short_rows += 1;
         self.end_message(payload);

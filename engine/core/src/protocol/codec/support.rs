@@ -4,7 +4,7 @@
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;
-use floe_shard::support::{Boot, Heartbeat, HeartbeatAnswer, RELEASES_MAX, Release, SupportMessage};
+use floe_shard::support::{Boot, Heartbeat, HeartbeatResponse, RELEASES_MAX, Release, SupportMessage};
 use floe_shard::{CoreHealth, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 struct WireSupport {
     boot: Boot,
     heartbeat: Option<WireHeartbeat>,
-    answer: Option<HeartbeatAnswer>,
+    answer: Option<HeartbeatResponse>,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ mod tests {
                 pause_ns: 13,
                 releases,
             }),
-            answer: Some(HeartbeatAnswer {
+            answer: Some(HeartbeatResponse {
                 to: Boot { epoch: 8, nonce: 9 },
                 sent_at: 10,
                 epoch: 11,

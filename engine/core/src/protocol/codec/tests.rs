@@ -1,7 +1,7 @@
 //! Tests of the wire codec: round trips of random batches, corrupt frames and size limits.
 
 use super::*;
-use crate::op::{Op, OpClass, Reply};
+use crate::op::{Op, OpClass, Response};
 use crate::seam::OutFrame;
 use bytes::Bytes;
 use floe_checker::random::Random;
@@ -9,7 +9,8 @@ use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Member
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
 use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
 use floe_shard::request::{
-    BusyReason, Consistency, MemberChange, Query, Refusal, Rest, Row, Seat, UnknownReason, Versioned, ViewId,
+    BusyReason, Consistency, MemberChange, Query, Rejection, Rest, Row, Seat, UnknownReason, Versioned,
+    ViewId,
 };
 use floe_shard::{Epoch, NodeId, Route, ShardId};
 use rkyv::util::AlignedVec;
@@ -204,12 +205,12 @@ impl BatchGenerator {
         Versioned { version: self.number(), value: self.bytes() }
     }
 
-    fn answer(&mut self) -> Reply {
-        let refusal = match self.below(23) {
-            0 => return Reply::Written { version: self.number() },
-            1 => return Reply::ConditionFailed { condition: self.next() as u32 },
-            2 => return Reply::Value(None),
-            3 => return Reply::Value(Some(self.versioned())),
+    fn answer(&mut self) -> Response {
+        let rejection = match self.below(23) {
+            0 => return Response::Written { version: self.number() },
+            1 => return Response::ConditionFailed { condition: self.next() as u32 },
+            2 => return Response::Value(None),
+            3 => return Response::Value(Some(self.versioned())),
             4 => {
                 let row = |this: &mut Self| Row { key: this.bytes(), value: this.versioned() };
                 let rows = (0..self.below(9)).map(|_| row(self)).collect();
@@ -218,14 +219,14 @@ impl BatchGenerator {
                     1 => Rest::More,
                     _ => Rest::Held(self.view()),
                 };
-                return Reply::Rows { rows, rest };
+                return Response::Rows { rows, rest };
             }
-            5 => return Reply::Done,
+            5 => return Response::Done,
             6 => {
                 use UnknownReason as U;
                 let all =
                     [U::DeadlinePassed, U::Disconnected, U::LeadershipLost, U::ShuttingDown, U::BadAnswer];
-                return Reply::Unknown(all[self.below(5) as usize]);
+                return Response::Unknown(all[self.below(5) as usize]);
             }
             7 => {
                 use BusyReason as B;
@@ -241,25 +242,25 @@ impl BatchGenerator {
                     B::LogMemory,
                     B::LogSpace,
                 ];
-                Refusal::Busy(all[self.below(10) as usize])
+                Rejection::Busy(all[self.below(10) as usize])
             }
-            8 => Refusal::NotLeader { leader: None },
-            9 => Refusal::NotLeader { leader: Some(self.node()) },
-            10 => Refusal::WrongEpoch { descriptor: self.descriptor() },
-            11 => Refusal::OutOfRange { descriptor: self.descriptor() },
-            12 => Refusal::NoSuchShard { shard: self.shard() },
-            13 => Refusal::BadCommand { reason: self.text() },
-            14 => Refusal::Overwritten,
-            15 => Refusal::DeadlinePassed,
-            16 => Refusal::Unavailable { reason: self.text() },
-            20 => Refusal::ViewGone,
-            21 => Refusal::Denied { reason: self.text() },
-            17 => Refusal::BadChange { reason: self.text() },
-            18 => Refusal::TooStale { age: None },
-            19 => Refusal::TooStale { age: Some(Duration::from_nanos(self.number().min(u64::MAX - 1))) },
-            _ => Refusal::NotAMember { node: self.node() },
+            8 => Rejection::NotLeader { leader: None },
+            9 => Rejection::NotLeader { leader: Some(self.node()) },
+            10 => Rejection::WrongEpoch { descriptor: self.descriptor() },
+            11 => Rejection::OutOfRange { descriptor: self.descriptor() },
+            12 => Rejection::NoSuchShard { shard: self.shard() },
+            13 => Rejection::BadCommand { reason: self.text() },
+            14 => Rejection::Overwritten,
+            15 => Rejection::DeadlinePassed,
+            16 => Rejection::Unavailable { reason: self.text() },
+            20 => Rejection::ViewGone,
+            21 => Rejection::Denied { reason: self.text() },
+            17 => Rejection::BadChange { reason: self.text() },
+            18 => Rejection::TooStale { age: None },
+            19 => Rejection::TooStale { age: Some(Duration::from_nanos(self.number().min(u64::MAX - 1))) },
+            _ => Rejection::NotAMember { node: self.node() },
         };
-        Reply::Refused(refusal)
+        Response::Rejected(rejection)
     }
 
     fn envelope(&mut self) -> Envelope {
@@ -267,7 +268,7 @@ impl BatchGenerator {
         if self.below(3) == 0 {
             Envelope::Request { id, remaining_ns: self.number(), op: self.request() }
         } else {
-            Envelope::Response { id, class: OpClass::Shard, reply: self.answer() }
+            Envelope::Response { id, class: OpClass::Shard, response: self.answer() }
         }
     }
 
@@ -286,17 +287,17 @@ impl BatchGenerator {
             0 => {
                 let mark = self.mark();
                 let len = self.number();
-                PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len }
+                PeerMessage::SnapshotOffer { shard, from, to, term, generation, mark, len }
             }
             1 => {
                 let offset = self.number();
                 let len = self.next() as u32;
-                PeerMessage::DumpPull { shard, from, to, generation, offset, len }
+                PeerMessage::SnapshotPull { shard, from, to, generation, offset, len }
             }
             2 => {
                 let offset = self.number();
                 let data = self.bytes();
-                PeerMessage::DumpChunk { shard, from, to, generation, offset, data }
+                PeerMessage::SnapshotChunk { shard, from, to, generation, offset, data }
             }
             _ => {
                 let term = self.below(1 << 50);
@@ -465,7 +466,7 @@ fn reused_encoder_produces_the_same_bytes_as_a_new_one() {
 fn payloads_are_aligned_and_big_ones_are_not_copied() {
     let big = Bytes::from(vec![7; COPY_BYTES_MAX]);
     let from = ReplicaId::new(1).unwrap();
-    let chunk = |data: &Bytes| PeerMessage::DumpChunk {
+    let chunk = |data: &Bytes| PeerMessage::SnapshotChunk {
         shard: ShardId(1),
         from,
         to: from,
@@ -480,7 +481,7 @@ fn payloads_are_aligned_and_big_ones_are_not_copied() {
     assert_eq!(frame.parts.len(), 3);
     assert_eq!(frame.parts[1].as_ptr(), big.as_ptr());
     for message in &receive(&flatten(&frame)).unwrap()[0].replicas.messages {
-        let PeerMessage::DumpChunk { data, .. } = message else { panic!("{message:?}") };
+        let PeerMessage::SnapshotChunk { data, .. } = message else { panic!("{message:?}") };
         assert!((data.as_ptr() as usize).is_multiple_of(8));
     }
 }
@@ -542,7 +543,7 @@ fn header_with_an_oversized_body_length_is_rejected() {
 fn oversized_batch_is_split_into_several_frames() {
     let from = ReplicaId::new(9).unwrap();
     let data = Bytes::from(vec![1; 5 << 20]);
-    let chunk = |offset| PeerMessage::DumpChunk {
+    let chunk = |offset| PeerMessage::SnapshotChunk {
         shard: ShardId(2),
         from,
         to: from,

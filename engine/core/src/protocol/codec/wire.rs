@@ -113,16 +113,16 @@ pub(super) struct WireRoute {
 #[derive(Archive, Serialize)]
 pub(super) enum WireMessage {
     Raft { route: WireRoute, epoch_range: u64, epoch_membership: u64, term: u64, body: WireBody },
-    DumpOffer { route: WireRoute, term: u64, generation: u64, mark: WireMark, len: u64 },
-    DumpPull { route: WireRoute, generation: u64, offset: u64, len: u32 },
-    DumpChunk { route: WireRoute, generation: u64, offset: u64 },
+    SnapshotOffer { route: WireRoute, term: u64, generation: u64, mark: WireMark, len: u64 },
+    SnapshotPull { route: WireRoute, generation: u64, offset: u64, len: u32 },
+    SnapshotChunk { route: WireRoute, generation: u64, offset: u64 },
     // `unused` is 0, and receivers ignore it.
     Request { id: u64, unused: u64, remaining_ns: u64, request: WireRequest },
-    Answer { id: u64, answer: WireAnswer },
+    Answer { id: u64, answer: WireResponse },
     Placement { route: WireRoute, descriptor: WireDescriptor },
     ShortRows(Vec<ShortRow>),
     ShortRequests(Vec<ShortRequest>),
-    ShortAnswers(Vec<ShortAnswer>),
+    ShortResponses(Vec<ShortResponse>),
 }
 
 /// A compact row for a client's get or write. A full-size row is about as long as a typical put.
@@ -153,15 +153,15 @@ pub(super) enum ShortRequestKind {
 
 /// A compact row for the response to a successful get or write.
 #[derive(Archive, Serialize)]
-pub(super) struct ShortAnswer {
+pub(super) struct ShortResponse {
     pub(super) id: u64,
     /// It is 0 if there is no value.
     pub(super) version: u64,
-    pub(super) kind: ShortAnswerKind,
+    pub(super) kind: ShortResponseKind,
 }
 
 #[derive(Archive, Serialize)]
-pub(super) enum ShortAnswerKind {
+pub(super) enum ShortResponseKind {
     Written,
     NoValue,
     Value {
@@ -372,7 +372,7 @@ pub(super) enum WireRequest {
 }
 
 #[derive(Archive, Serialize)]
-pub(super) enum WireAnswer {
+pub(super) enum WireResponse {
     Written {
         version: u64,
     },
@@ -457,11 +457,11 @@ pin! {
     ArchivedWireBody = 64, 8;
     ArchivedShortRow = 56, 8;
     ArchivedShortRequest = 24, 8;
-    ArchivedShortAnswer = 24, 8;
+    ArchivedShortResponse = 24, 8;
     ArchivedWireConsistency = 16, 8;
     ArchivedWireRequest = 72, 8;
     ArchivedWireView = 16, 8;
-    ArchivedWireAnswer = 48, 8;
+    ArchivedWireResponse = 48, 8;
     ArchivedWireDescriptor = 40, 8;
 }
 

@@ -32,7 +32,7 @@ pub enum Verdict {
 
 /// A node's progress in a check.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct CheckReply {
+pub struct CheckResponse {
     /// The number of bytes read in this step.
     pub bytes: u64,
     /// The replicas whose checksums are complete.

@@ -9,27 +9,27 @@ fn tune() -> ControlRequest {
     ControlRequest::Tune(Tune { changes: vec![("leases".into(), "off".into())], is_dry_run: true })
 }
 
-type Outcome = Result<ControlReply, ControlError>;
+type Outcome = Result<ControlResponse, ControlError>;
 
 fn exchanges() -> Vec<(ControlRequest, Outcome)> {
-    let notice = |waits| Ok(ControlReply::Notice(Some(Notice { waits, text: "why".into() })));
+    let notice = |waits| Ok(ControlResponse::Notice(Some(Notice { waits, text: "why".into() })));
     let node_info = NodeInfo { store: u128::MAX, ..NodeInfo::default() };
     let join = || ControlRequest::Meta(MetaRequest::Change(Change::Join(node_info.clone(), "kind".into())));
     vec![
         (ControlRequest::Notice, notice(true)),
         (ControlRequest::Notice, notice(false)),
-        (ControlRequest::Notice, Ok(ControlReply::Notice(None))),
-        (ControlRequest::Tls, Ok(ControlReply::Tls(None))),
-        (tune(), Ok(ControlReply::Tune(Ok(Vec::new())))),
-        (tune(), Ok(ControlReply::Tune(Err("no such setting".into())))),
+        (ControlRequest::Notice, Ok(ControlResponse::Notice(None))),
+        (ControlRequest::Tls, Ok(ControlResponse::Tls(None))),
+        (tune(), Ok(ControlResponse::Tune(Ok(Vec::new())))),
+        (tune(), Ok(ControlResponse::Tune(Err("no such setting".into())))),
         (tune(), Err(ControlError::Denied("no admin".into()))),
-        (join(), Ok(ControlReply::Meta(MetaReply::Gossip(vec![node_info.clone()], None)))),
+        (join(), Ok(ControlResponse::Meta(MetaResponse::Gossip(vec![node_info.clone()], None)))),
         (join(), Err(ControlError::Refused("another kind".into()))),
         (join(), Err(ControlError::Unsupported)),
         (join(), Err(ControlError::NoMetaShard)),
         (join(), Err(ControlError::NotLeader(Some(3)))),
         (join(), Err(ControlError::Unavailable("it stops".into()))),
-        (ControlRequest::Ranges(2), Ok(ControlReply::Ranges(3, vec![vec![1]]))),
+        (ControlRequest::Ranges(2), Ok(ControlResponse::Ranges(3, vec![vec![1]]))),
     ]
 }
 
@@ -45,8 +45,8 @@ fn aligned(bytes: &[u8]) -> AlignedVec {
 
 #[test]
 fn control_messages_round_trip_and_corruption_never_panics() {
-    for (original, reply) in exchanges() {
-        for message in [request(original), ControlMessage::Reply(1, reply)] {
+    for (original, response) in exchanges() {
+        for message in [request(original), ControlMessage::Response(1, response)] {
             let frame = message.encode().unwrap();
             let (head, kind) = parse_client_header(frame[..HEADER_LEN].try_into().unwrap()).unwrap();
             let body = aligned(&frame[HEADER_LEN..]);

@@ -10,7 +10,7 @@
 //! - If the primary's part is staged, the probe waits for its lock, and then one of the two cases applies.
 
 use crate::error::{CommitOutcome, WriteError, failure};
-use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
+use crate::op::{Op, Outcome, QueueEntry, Response, Transact};
 use crate::routing::once::ClientSession;
 use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
@@ -19,7 +19,7 @@ use crate::routing::task::spawn;
 use crate::transaction::common::stamped;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
-use floe_shard::{BusyReason, CommandError, Descriptor, Refusal, Stamp};
+use floe_shard::{BusyReason, CommandError, Descriptor, Rejection, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -56,7 +56,9 @@ impl Caller {
         let mut backoff = Backoff::default();
         loop {
             match self.port.send(request.clone(), deadline).await.outcome_with_version() {
-                Err(Reply::Refused(Refusal::NotLeader { .. })) => backoff.wait(&*self.port, deadline).await?,
+                Err(Response::Rejected(Rejection::NotLeader { .. })) => {
+                    backoff.wait(&*self.port, deadline).await?
+                }
                 result => return result,
             }
         }
@@ -127,13 +129,14 @@ impl Caller {
         let mut attempt_timeout_ns = ATTEMPT_TIMEOUT_NS;
         let mut horizon = 0;
         loop {
-            let write =
-                session.open(self.port.wall_clock().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
+            let write = session
+                .open(self.port.wall_clock().max(horizon))
+                .ok_or(Response::busy(BusyReason::Requests))?;
             Arc::make_mut(transact).stamp =
                 Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(attempt_timeout_ns));
             match self.send_with_retries(&Op::Transact(transact.clone(), queue_entry), until).await {
-                Err(doubt @ Reply::Unknown(_)) => {
+                Err(doubt @ Response::Unknown(_)) => {
                     // A batch without writes can safely run twice.
                     let needs_probe = !transact.batch.changes.is_empty();
                     if needs_probe {
@@ -143,8 +146,8 @@ impl Caller {
                         }
                     }
                 }
-                Err(Reply::Refused(Refusal::Forgotten { horizon: newer })) => horizon = newer,
-                Err(Reply::Refused(Refusal::DeadlinePassed)) => {}
+                Err(Response::Rejected(Rejection::Forgotten { horizon: newer })) => horizon = newer,
+                Err(Response::Rejected(Rejection::DeadlinePassed)) => {}
                 result => return result,
             }
             // The previous copy may have left claims, which must not block the next one.
@@ -163,7 +166,7 @@ impl Caller {
         Transact { primary, .. }: &Transact,
         stamp: Stamp,
         deadline: Nanos,
-    ) -> Option<Reply> {
+    ) -> Option<Response> {
         // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
         let mut backoff = Backoff::default();
@@ -175,10 +178,10 @@ impl Caller {
                 let command = stamped(&plain, Some(stamp));
                 self.port.send(Op::Write { shard: shard.shard, command }, until)
             };
-            match self.port.route_with(&position, until, send, Reply::outcome_with_version).await {
-                Ok((_, reply)) => return Some(reply),
-                Err(Reply::Refused(
-                    Refusal::Forgotten { .. } | Refusal::Denied { .. } | Refusal::BadCommand { .. },
+            match self.port.route_with(&position, until, send, Response::outcome_with_version).await {
+                Ok((_, response)) => return Some(response),
+                Err(Response::Rejected(
+                    Rejection::Forgotten { .. } | Rejection::Denied { .. } | Rejection::BadCommand { .. },
                 )) => return None,
                 Err(_) => backoff.wait(&*self.port, deadline).await.ok()?,
             }
@@ -199,12 +202,12 @@ fn as_primary(key: SmallBytes) -> SmallBytes {
 }
 
 /// Converts the response to [`Caller::begin_commit`] into the public result.
-pub fn commit_outcome(answer: Reply) -> Result<CommitOutcome, WriteError> {
+pub fn commit_outcome(answer: Response) -> Result<CommitOutcome, WriteError> {
     if answer.is_written() {
         return Ok(CommitOutcome::Committed);
     }
     match answer {
-        Reply::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
-        other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
+        Response::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
+        other => Err(failure(other, WriteError::from_rejection, WriteError::OutcomeUnknown)),
     }
 }

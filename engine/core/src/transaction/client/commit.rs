@@ -24,10 +24,10 @@ use super::read_validator::UNLOCKED;
 use super::reader::Reader;
 use super::reread::{reread, reread_scans};
 use crate::error::{TransactError, WriteError};
-use crate::op::{QueueEntry, Reply, Transact};
+use crate::op::{QueueEntry, Response, Transact};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
-use floe_shard::{LeaderReply, Refusal, UnknownReason};
+use floe_shard::{LeaderResponse, Rejection, UnknownReason};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -142,29 +142,29 @@ impl Transaction {
             let required_count = writes.checks.len();
             let (mut transact, queue_entry) = self.build_request(writes, primary.clone())?;
             let commit = reader.caller.commit(&mut transact, Some(queue_entry), reader.extended(deadline));
-            let reply = Reply::from(commit.await);
+            let response = Response::from(commit.await);
             let batch = &transact.batch;
             let table = self.port().routing_table();
-            reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
+            reader.state.lock().queue_position.on_commit(batch, response.is_written(), &table.map());
 
             let (reads, required) = batch.checks.split_at(batch.checks.len() - required_count);
             // The conditions that follow the reads are those of the application, additions and mutations.
-            let failure = match reply {
-                Reply::ConditionFailed { condition } => (condition as usize).checked_sub(reads.len()),
+            let failure = match response {
+                Response::ConditionFailed { condition } => (condition as usize).checked_sub(reads.len()),
                 _ => None,
             };
             let must_resend = if let Some(number) = failure {
                 let needs_confirming = !reads.is_empty() && confirmed < failure;
                 confirmed = confirmed.max(failure);
                 needs_confirming && Box::pin(self.revalidate_for(number, deadline)).await?
-            } else if resends_left > 0 && rejects_range(&reply, reads) {
+            } else if resends_left > 0 && rejects_range(&response, reads) {
                 resends_left -= 1;
                 Box::pin(reread_scans(reader, deadline)).await
             } else {
                 false
             };
             if !must_resend {
-                return self.outcome_of(reply, batch, reads);
+                return self.outcome_of(response, batch, reads);
             }
             writes = Part { checks: required.to_vec(), changes: batch.changes.clone() };
         }
@@ -203,32 +203,32 @@ impl Transaction {
     }
 
     /// Converts the final response to the commit of `batch`, whose first conditions are `reads`.
-    fn outcome_of(&self, reply: Reply, batch: &Part, reads: &[Check]) -> Result<(), TransactError> {
+    fn outcome_of(&self, response: Response, batch: &Part, reads: &[Check]) -> Result<(), TransactError> {
         let read_state = &self.shared.reader.state;
         let writes = &self.shared.state.lock().writes;
         let mut read_state = read_state.lock();
-        if let Some(version) = reply.version() {
+        if let Some(version) = response.version() {
             writes.on_committed(version);
         }
 
-        match reply {
-            Reply::Leader(leader_reply) if let LeaderReply::Broken { read } = *leader_reply => {
+        match response {
+            Response::Leader(leader_response) if let LeaderResponse::Broken { read } = *leader_response => {
                 let span =
                     read.and_then(|at| batch.checks.get(at as usize)).map(|check| check.span().cloned());
                 Err(read_state.on_conflict(Conflict::overtaken(span.as_ref())))
             }
-            Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
+            Response::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
                 Some(read) => read_state.on_conflict(Conflict::changed(&read.span().cloned())),
                 // This is not a conflict, because a retry would fail in the same way.
                 None => writes
                     .failure_of(condition as usize - reads.len())
                     .unwrap_or_else(|| read_state.on_conflict(Conflict::overtaken(None))),
             }),
-            Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
+            Response::Rejected(Rejection::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
                 Err(TransactError::TooLarge(reason))
             }
-            reply => {
-                let _committed = commit_outcome(reply)?;
+            response => {
+                let _committed = commit_outcome(response)?;
                 read_state.read_validator.forget_locks(|key| writes.hides(key));
                 Ok(())
             }
@@ -241,10 +241,10 @@ impl Transaction {
 }
 
 /// Whether a commit was rejected because of a scanned range.
-fn rejects_range(reply: &Reply, reads: &[Check]) -> bool {
-    let at = match reply {
-        Reply::ConditionFailed { condition } => Some(*condition),
-        Reply::Leader(leader_reply) if let LeaderReply::Broken { read } = **leader_reply => read,
+fn rejects_range(response: &Response, reads: &[Check]) -> bool {
+    let at = match response {
+        Response::ConditionFailed { condition } => Some(*condition),
+        Response::Leader(leader_response) if let LeaderResponse::Broken { read } = **leader_response => read,
         _ => None,
     };
     at.and_then(|at| reads.get(at as usize)).is_some_and(|read| matches!(read.span(), Span::Range(..)))

@@ -28,7 +28,7 @@ use super::read_set::ReadSet;
 use super::read_validator::{LockId, ReadValidator, UNLOCKED};
 use super::reread::reread;
 use crate::error::{TransactError, read_failure};
-use crate::op::Reply;
+use crate::op::Response;
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow, NO_ROOM, NoRoomBackoff};
 use crate::routing::routing_table::Position;
 use crate::routing::shared_future::SharedFuture;
@@ -36,7 +36,9 @@ use crate::routing::slot::Wait;
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span, Token};
-use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
+use floe_shard::{
+    Descriptor, KeyRange, LeaderRequest, LeaderResponse, QueryResult, Rejection, Route, ShardMap,
+};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -122,7 +124,7 @@ struct SentRead {
     route: Route,
     wanted: Vec<WantedSpan>,
     sent_at: Nanos,
-    reply: Wait,
+    response: Wait,
 }
 
 impl Reader {
@@ -272,22 +274,22 @@ impl Reader {
                 lookup.await.outcome().map_err(read_failure)?;
             }
 
-            for SentRead { route, wanted: mut requested, sent_at, reply } in sent {
-                let pages = match reply.await.into_leader_reply() {
+            for SentRead { route, wanted: mut requested, sent_at, response } in sent {
+                let pages = match response.await.into_leader_response() {
                     // The leader is checking that this client is alive. The repeated request keeps its ticket.
-                    Ok(LeaderReply::Resend) => Vec::new(),
-                    Ok(reply) => {
+                    Ok(LeaderResponse::Resend) => Vec::new(),
+                    Ok(response) => {
                         // The read is making progress, so earlier rejections should not lengthen its pauses.
                         no_room_backoff = NoRoomBackoff::default();
                         // A node of 0.6 that does not know its cluster's version yet reads one key per request.
-                        if let LeaderReply::Page(_) = reply {
+                        if let LeaderResponse::Page(_) = response {
                             keys_max = 1;
                         }
-                        self.accept(reply, route, &requested, sent_at, options.reverse, mode)
-                            .ok_or_else(|| read_failure(Reply::MISMATCHED))?
+                        self.accept(response, route, &requested, sent_at, options.reverse, mode)
+                            .ok_or_else(|| read_failure(Response::MISMATCHED))?
                     }
                     // A node rejects reads while large responses pile up, and those may be this read's own.
-                    Err(failure @ Reply::Refused(Refusal::Busy(_)))
+                    Err(failure @ Response::Rejected(Rejection::Busy(_)))
                         if request_count > 1 || failure == NO_ROOM =>
                     {
                         requests_max = (request_count / 2).max(1);
@@ -377,14 +379,14 @@ impl Reader {
         let sent_at = state.read_validator.tick(port.now());
         drop(state);
         self.maybe_renew();
-        let reply = port.send_to_leader(route, LeaderRequest::ReadMany(reads.into()), deadline);
-        Some(SentRead { route, wanted, sent_at, reply })
+        let response = port.send_to_leader(route, LeaderRequest::ReadMany(reads.into()), deadline);
+        Some(SentRead { route, wanted, sent_at, response })
     }
 
     /// Checks a response and records its pages. Returns `None` if they do not match the request.
     fn accept(
         &self,
-        reply: LeaderReply,
+        response: LeaderResponse,
         route: Route,
         requested: &[WantedSpan],
         sent_at: Nanos,
@@ -394,10 +396,10 @@ impl Reader {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
         // Only a leader that supports claims responds with `Pages`.
-        state.queue_position.leader_supports_claims = matches!(reply, LeaderReply::Pages(_));
-        let Pages { pages, mut age_ns, highest_ticket, claimed } = match reply {
-            LeaderReply::Pages(found) => found,
-            LeaderReply::Page(page) => Pages::without_age(vec![page]),
+        state.queue_position.leader_supports_claims = matches!(response, LeaderResponse::Pages(_));
+        let Pages { pages, mut age_ns, highest_ticket, claimed } = match response {
+            LeaderResponse::Pages(found) => found,
+            LeaderResponse::Page(page) => Pages::without_age(vec![page]),
             _ => return None,
         };
 
@@ -524,12 +526,12 @@ impl Reader {
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
         let in_flight = Vec::from_iter(locks.into_iter().map(|id| (id, send_validate(id))));
         for (id, sent) in in_flight {
-            match port.resend_while_full(sent, deadline, || send_validate(id)).await.into_leader_reply() {
-                Ok(LeaderReply::Done) => {}
-                Ok(LeaderReply::Broken { .. }) => lost.push(id),
+            match port.resend_while_full(sent, deadline, || send_validate(id)).await.into_leader_response() {
+                Ok(LeaderResponse::Done) => {}
+                Ok(LeaderResponse::Broken { .. }) => lost.push(id),
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
                 Err(failure) if failure.is_routing_failure() => lost.push(id),
-                other => return Err(read_failure(other.err().unwrap_or(Reply::MISMATCHED)).into()),
+                other => return Err(read_failure(other.err().unwrap_or(Response::MISMATCHED)).into()),
             }
         }
         Ok(lost)

@@ -18,7 +18,7 @@
 use super::pacer::SnapshotPacer;
 use super::{Caller, Views};
 use crate::error::{ReadError, read_failure};
-use crate::op::Reply;
+use crate::op::Response;
 use crate::routing::task::{Promise, spawn};
 use crate::transaction::common::wait_until;
 use crate::views::held_views::HELD_NS_MAX;
@@ -39,7 +39,7 @@ const WAIT_PER_SNAPSHOT_NS: Nanos = 100_000;
 /// With this many snapshots in use, a call that needs another is rejected. That leaves room for a node's other clients.
 const IN_USE_MAX: usize = SNAPSHOTS_MAX / 4;
 
-type Response = Arc<Promise<Result<Arc<Views>, ReadError>>>;
+type SharedViews = Arc<Promise<Result<Arc<Views>, ReadError>>>;
 
 /// The state of `read` and `snapshot_all` that a client shares with its clones.
 #[derive(Default)]
@@ -71,7 +71,7 @@ struct CacheState {
 /// A request for a snapshot, which several calls may share.
 #[derive(Default)]
 struct Request {
-    response: Response,
+    response: SharedViews,
     /// Is fulfilled when a call cannot wait for the end of the rest.
     urgency: Arc<Promise<()>>,
     /// The latest deadline and the highest age of the calls that wait for it.
@@ -180,7 +180,7 @@ impl SnapshotCache {
     }
 
     /// Sends the request with this response without a further rest, unless it has been sent already.
-    fn end_rest_before(&self, response: &Response) {
+    fn end_rest_before(&self, response: &SharedViews) {
         let state = self.state.lock();
         if let Some(next) = state.next.as_ref().filter(|next| Arc::ptr_eq(&next.response, response)) {
             let urgency = next.urgency.clone();
@@ -227,7 +227,7 @@ async fn expire(cache: Weak<SnapshotCache>) {
             }
             port.sleep(left_ns)
         };
-        has_timer_failed = timer.await != Reply::Done;
+        has_timer_failed = timer.await != Response::Done;
     }
 }
 

@@ -2,7 +2,7 @@
 //! views' list (`view_list.rs`), the client also reads that.
 
 use super::Caller;
-use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
+use crate::op::{HeldView, HolderRequest, Op, Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff};
 use crate::transaction::common::{by_node, release_views};
 use crate::transaction::view_list::{address_in, id_of_list, view_of};
@@ -11,7 +11,7 @@ use crate::views::held_views::HELD_NS_MAX;
 use floe_os::environment::limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
-use floe_shard::{Consistency, KeyRange, NodeId, Query, Refusal, Rest, Row, ShardId, ViewId};
+use floe_shard::{Consistency, KeyRange, NodeId, Query, Rejection, Rest, Row, ShardId, ViewId};
 
 /// The renewal interval. It is short enough that several renewals in a row may be lost.
 pub(super) const RENEW_NS: Nanos = HELD_NS_MAX / 6;
@@ -27,8 +27,8 @@ impl Caller {
     ) -> Outcome<(u128, Vec<HeldView>)> {
         let spans = ranges.iter().cloned().map(Span::from).collect();
         let request = Op::Snapshot { spans, backup, accepts_list: true };
-        let Reply::Snapshot(snapshot) = self.send_with_retries(&request, deadline).await? else {
-            return Err(Reply::MISMATCHED);
+        let Response::Snapshot(snapshot) = self.send_with_retries(&request, deadline).await? else {
+            return Err(Response::MISMATCHED);
         };
         let (id, response) = *snapshot;
         let Some(address) = address_in(&response) else { return Ok((id, response)) };
@@ -61,7 +61,7 @@ impl ListReader<'_> {
             loop {
                 let (rows, rest) = self.page(unread.clone()).await?;
                 for row in rows {
-                    let view = view_of(row).ok_or(Reply::MISMATCHED)?;
+                    let view = view_of(row).ok_or(Response::MISMATCHED)?;
                     unread.start = view.span.to_range().end;
                     self.views.push(view);
                 }
@@ -89,11 +89,11 @@ impl ListReader<'_> {
         let mut backoff = Backoff::default();
         loop {
             match port.send(request.clone(), self.deadline).await {
-                Reply::Rows { rows, rest } => return Ok((rows, rest)),
-                Reply::Refused(Refusal::Busy(_) | Refusal::NotLeader { .. }) => {
+                Response::Rows { rows, rest } => return Ok((rows, rest)),
+                Response::Rejected(Rejection::Busy(_) | Rejection::NotLeader { .. }) => {
                     backoff.wait(port, self.deadline).await?
                 }
-                other => return Err(other.outcome().err().unwrap_or(Reply::MISMATCHED)),
+                other => return Err(other.outcome().err().unwrap_or(Response::MISMATCHED)),
             }
         }
     }

@@ -12,7 +12,7 @@ use super::Caller;
 use super::snapshot_request::RENEW_NS;
 use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
-use crate::op::{HeldView, HolderRequest, Op, Reply};
+use crate::op::{HeldView, HolderRequest, Op, Response};
 use crate::routing::port::{NO_ROOM, NoRoomBackoff, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
@@ -23,7 +23,7 @@ use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, SmallBytes, Span};
 use floe_shard::{
-    Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Refusal, Rest, ShardId,
+    Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Rejection, Rest, ShardId,
     UnknownReason, ViewId,
 };
 use parking_lot::Mutex;
@@ -85,7 +85,7 @@ impl Caller {
 /// Renews the snapshot until it is dropped. The task keeps neither the snapshot nor the client alive.
 async fn renew(views: Weak<Views>) {
     while let Some(pause) = views.upgrade().and_then(|views| views.sleep_until_renewal()) {
-        if pause.await != Reply::Done {
+        if pause.await != Response::Done {
             return;
         }
         let Some(views) = views.upgrade() else { return };
@@ -193,17 +193,17 @@ impl Views {
         let requested =
             span.clip(&view.span.to_range()).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         let send = || port.send(request_for(view, requested.clone(), options), deadline);
-        let reply = port.resend_while_full(send(), deadline, send).await;
+        let response = port.resend_while_full(send(), deadline, send).await;
         let covered = if let Span::Key(_) = span { span.clone() } else { requested.into() };
-        self.page_of(reply, covered, options.reverse)
+        self.page_of(response, covered, options.reverse)
     }
 
-    fn page_of(&self, reply: Reply, covered: Span, reverse: bool) -> Result<Page, ReadError> {
-        match reply {
-            Reply::Rows { rows, rest } => {
+    fn page_of(&self, response: Response, covered: Span, reverse: bool) -> Result<Page, ReadError> {
+        match response {
+            Response::Rows { rows, rest } => {
                 Ok(Page::new(covered, reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
             }
-            Reply::Refused(Refusal::ViewGone) => {
+            Response::Rejected(Rejection::ViewGone) => {
                 self.on_view_gone();
                 Err(ReadError::SnapshotGone)
             }
@@ -255,20 +255,20 @@ impl Views {
             let Some((at, sent)) = in_flight.pop_front() else { return Ok(()) };
             match sent.await {
                 // A node rejects reads while large responses pile up, and those may be this call's own.
-                Reply::Refused(Refusal::Busy(_)) if !in_flight.is_empty() || window > 1 => {
+                Response::Rejected(Rejection::Busy(_)) if !in_flight.is_empty() || window > 1 => {
                     rejected.push(at);
                     window = window.div_ceil(2);
                 }
-                reply if reply == NO_ROOM => {
+                response if response == NO_ROOM => {
                     rejected.push(at);
                     backoff.wait(port, deadline).await.map_err(read_failure)?;
                 }
-                reply => {
+                response => {
                     // The read either fails here or makes progress, so its backoff starts again.
-                    let reply = std::mem::take(&mut backoff).explain(reply);
-                    let fitting = GET_BYTES_MAX / reply.row_bytes().max(1);
+                    let response = std::mem::take(&mut backoff).explain(response);
+                    let fitting = GET_BYTES_MAX / response.row_bytes().max(1);
                     window = (window + 1).min(fitting).clamp(1, len_limit(GETS_MAX));
-                    take(at, self.page_of(reply, Span::Key(keys[at].clone()), false)?);
+                    take(at, self.page_of(response, Span::Key(keys[at].clone()), false)?);
                 }
             }
         }

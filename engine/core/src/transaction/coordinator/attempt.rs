@@ -30,7 +30,7 @@
 use super::plan::{CommitPlan, ConditionMap, PlannedPart};
 use super::resolver::{Decision, Resolver};
 use super::staging::StagingPolicy;
-use crate::op::{Op, Outcome, Reply, Transact};
+use crate::op::{Op, Outcome, Response, Transact};
 use crate::routing::port::{Backoff, MS, Port};
 use crate::routing::slot::Wait;
 use crate::transaction::common::stamped;
@@ -39,7 +39,7 @@ use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{
     Part, Span, Ticket, TransactionId, TransactionStep, with_precise_mutations, witness_of,
 };
-use floe_shard::{LeaderRequest, Refusal, Route, Stamp};
+use floe_shard::{LeaderRequest, Rejection, Route, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ pub(super) struct Attempt<'a> {
 
 /// A `Prepare` in flight.
 struct SentPrepare {
-    reply: Wait,
+    response: Wait,
     route: Route,
     /// The command, in case it has to be sent again to a busy shard.
     command: Bytes,
@@ -73,7 +73,7 @@ struct SentPrepare {
 
 /// A `Stage` in flight.
 struct SentStage {
-    reply: Wait,
+    response: Wait,
     route: Route,
     conditions: ConditionMap,
 }
@@ -83,9 +83,9 @@ enum StagingResult {
     /// Every shard has confirmed, so the transaction has committed.
     AllStaged,
     /// A shard has rejected its part. `primary_doubt` is the primary's response, if its outcome is unknown.
-    Rejected { failure: Outcome, primary_doubt: Option<Reply> },
+    Rejected { failure: Outcome, primary_doubt: Option<Response> },
     /// No shard has rejected its part, but one has not confirmed it. `doubt` is the first such response.
-    InDoubt { doubt: Reply, is_from_primary: bool },
+    InDoubt { doubt: Response, is_from_primary: bool },
 }
 
 impl Attempt<'_> {
@@ -93,7 +93,7 @@ impl Attempt<'_> {
         let CommitPlan { primary_route, primary: PlannedPart { part, conditions }, others } = plan;
         let other_count = others.len();
         let (prepared, mut result) = self.prepare(others).await;
-        if result == Ok(Reply::Done) {
+        if result == Ok(Response::Done) {
             debug_assert_eq!(
                 prepared.len(),
                 other_count,
@@ -102,15 +102,15 @@ impl Attempt<'_> {
             );
             let command = self.encode_commit(part, primary_route, &prepared);
             let tries = if prepared.is_empty() { 1 } else { BUSY_TRIES };
-            let reply = self.write_while_busy(primary_route, command, tries, self.deadline).await;
-            result = conditions.translate(reply.outcome_with_version());
+            let response = self.write_while_busy(primary_route, command, tries, self.deadline).await;
+            result = conditions.translate(response.outcome_with_version());
         }
 
         // If the outcome of `Commit` is unknown, the transaction may have committed, and an abort would lose some
         // of its writes. The parts then stay locked until the primary resolves them or their leaders ask it.
-        let mut is_in_doubt = matches!(result, Err(Reply::Unknown(_)));
+        let mut is_in_doubt = matches!(result, Err(Response::Unknown(_)));
         if_planted!(Bug::AbortAfterDoubt if is_in_doubt => is_in_doubt = false);
-        let has_committed = result.as_ref().is_ok_and(Reply::is_written);
+        let has_committed = result.as_ref().is_ok_and(Response::is_written);
         if !has_committed && !is_in_doubt && !prepared.is_empty() {
             self.resolver.abort(self.id, prepared);
         }
@@ -140,20 +140,20 @@ impl Attempt<'_> {
 
         // Wait for every response even after a failure, to learn which parts have to be aborted.
         let mut prepared = Vec::new();
-        let mut combined = Ok(Reply::Done);
-        for SentPrepare { reply, route, command, span, conditions } in sent {
-            let mut reply = reply.await;
+        let mut combined = Ok(Response::Done);
+        for SentPrepare { response, route, command, span, conditions } in sent {
+            let mut response = response.await;
             // The rejected parts are sent again one at a time, which gives their cores time to work off the others.
-            let is_busy = matches!(reply, Reply::Refused(Refusal::Busy(_)));
-            if is_busy && combined == Ok(Reply::Done) {
-                reply = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, deadline)).await;
+            let is_busy = matches!(response, Response::Rejected(Rejection::Busy(_)));
+            if is_busy && combined == Ok(Response::Done) {
+                response = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, deadline)).await;
             }
-            let result = conditions.translate(reply.outcome());
+            let result = conditions.translate(response.outcome());
             self.staging.on_result(self.port.now(), route.shard, &result);
 
             // A `Prepare` whose outcome is unknown may have taken its locks.
-            let is_in_doubt = matches!(result, Err(Reply::Unknown(_)));
-            if is_in_doubt || result == Ok(Reply::Done) {
+            let is_in_doubt = matches!(result, Err(Response::Unknown(_)));
+            if is_in_doubt || result == Ok(Response::Done) {
                 prepared.extend(span);
             }
             // `Commit` will not be sent after any failure, so even a doubt means that the attempt has failed.
@@ -169,8 +169,8 @@ impl Attempt<'_> {
         let primary = self.transact.primary.clone();
         let step = TransactionStep::Prepare { id, primary, time_to_live_ms, part };
         let command = self.encode(&step, route, None);
-        let reply = self.write(route, command.clone(), deadline);
-        SentPrepare { reply, route, command, span, conditions }
+        let response = self.write(route, command.clone(), deadline);
+        SentPrepare { response, route, command, span, conditions }
     }
 
     pub(super) async fn commit_in_one_round(&self, plan: CommitPlan) -> Outcome {
@@ -181,7 +181,7 @@ impl Attempt<'_> {
         match result {
             StagingResult::AllStaged => {
                 self.resolver.commit(id, self.transact.primary.clone(), staged);
-                Ok(Reply::Done)
+                Ok(Response::Done)
             }
             StagingResult::Rejected { failure, primary_doubt } => {
                 // One part can never be staged, so the others may be aborted whatever became of them.
@@ -237,8 +237,8 @@ impl Attempt<'_> {
                 covering_spans: recorded_spans,
                 part,
             };
-            let reply = self.write(route, self.encode(&step, route, stamp), deadline);
-            sent.push(SentStage { reply, route, conditions });
+            let response = self.write(route, self.encode(&step, route, stamp), deadline);
+            sent.push(SentStage { response, route, conditions });
         }
         (sent, spans)
     }
@@ -247,15 +247,16 @@ impl Attempt<'_> {
     async fn collect_stages(&self, sent: Vec<SentStage>, spans: Vec<Span>) -> (StagingResult, Vec<Span>) {
         let part_count = spans.len();
         let mut staged = Vec::new();
-        let mut combined = Ok(Reply::Done);
+        let mut combined = Ok(Response::Done);
         let mut primary_doubt = None;
         let mut other_doubt = None;
-        for (at, (SentStage { reply, route, conditions }, span)) in sent.into_iter().zip(spans).enumerate() {
-            let result = conditions.translate(reply.await.outcome());
+        for (at, (SentStage { response, route, conditions }, span)) in sent.into_iter().zip(spans).enumerate()
+        {
+            let result = conditions.translate(response.await.outcome());
             self.staging.on_result(self.port.now(), route.shard, &result);
             match result {
-                Ok(Reply::Done) => staged.push(span),
-                Err(doubt @ Reply::Unknown(_)) => {
+                Ok(Response::Done) => staged.push(span),
+                Err(doubt @ Response::Unknown(_)) => {
                     staged.push(span);
                     if at == 0 {
                         primary_doubt = Some(doubt);
@@ -267,7 +268,7 @@ impl Attempt<'_> {
             }
         }
 
-        let is_rejected = combined != Ok(Reply::Done);
+        let is_rejected = combined != Ok(Response::Done);
         // Aborting is safe only if a part is certainly not staged, and committing only if none is missing.
         assert_eq!(
             is_rejected,
@@ -305,9 +306,9 @@ impl Attempt<'_> {
 
     /// The result of an attempt that has failed because a shard did not respond in time. Both rejections cause a retry.
     /// `Aborted` also doubles the time to live, which only an attempt that was too slow needs.
-    fn retryable_rejection(&self) -> Reply {
+    fn retryable_rejection(&self) -> Response {
         let is_late = self.port.now() >= self.began_at + self.time_to_live_ns();
-        Reply::Refused(if is_late { Refusal::Aborted } else { Refusal::Locked { leader: None } })
+        Response::Rejected(if is_late { Rejection::Aborted } else { Rejection::Locked { leader: None } })
     }
 
     /// Combines one shard's result with those before it. A failure must mean that the attempt cannot commit.
@@ -316,13 +317,13 @@ impl Attempt<'_> {
             // Report the first failure in the order of the batch, as one shard would. A failed read or condition may be
             // the reason why a mutation in another shard has failed.
             (
-                Ok(Reply::ConditionFailed { condition: reported }),
-                Ok(Reply::ConditionFailed { condition }),
+                Ok(Response::ConditionFailed { condition: reported }),
+                Ok(Response::ConditionFailed { condition }),
             ) if condition < reported => result,
             // A failed condition or a conflict is final, so it takes precedence over errors that allow a retry.
-            (Ok(Reply::ConditionFailed { .. } | Reply::Leader(_)), _) => return,
-            (_, Ok(Reply::Done)) => return,
-            (_, Err(Reply::Unknown(_) | Reply::Refused(Refusal::DeadlinePassed))) => {
+            (Ok(Response::ConditionFailed { .. } | Response::Leader(_)), _) => return,
+            (_, Ok(Response::Done)) => return,
+            (_, Err(Response::Unknown(_) | Response::Rejected(Rejection::DeadlinePassed))) => {
                 Err(self.retryable_rejection())
             }
             _ => result,
@@ -353,14 +354,20 @@ impl Attempt<'_> {
 
     /// Sends a command up to `tries` times while it is rejected as `Busy`, which guarantees that it was not
     /// applied.
-    async fn write_while_busy(&self, route: Route, command: Bytes, mut tries: u32, deadline: Nanos) -> Reply {
+    async fn write_while_busy(
+        &self,
+        route: Route,
+        command: Bytes,
+        mut tries: u32,
+        deadline: Nanos,
+    ) -> Response {
         let mut backoff = Backoff::default();
         loop {
-            let reply = self.write(route, command.clone(), deadline).await;
+            let response = self.write(route, command.clone(), deadline).await;
             tries -= 1;
-            let is_busy = matches!(reply, Reply::Refused(Refusal::Busy(_)));
+            let is_busy = matches!(response, Response::Rejected(Rejection::Busy(_)));
             if !is_busy || tries == 0 || backoff.wait(self.port, deadline).await.is_err() {
-                return reply;
+                return response;
             }
         }
     }

@@ -5,13 +5,13 @@
 //! ticket.
 
 use super::plan::{CommitPlan, ConditionMap};
-use crate::op::{Op, Outcome, Reply};
+use crate::op::{Op, Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
 use crate::routing::slot::Wait;
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Access, Change, Claim, Part, Ticket};
-use floe_shard::{LeaderReply, LeaderRequest, Route};
+use floe_shard::{LeaderRequest, LeaderResponse, Route};
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -25,7 +25,7 @@ const CHECKED_READS_MAX: usize = 2048;
 
 /// A `Claim` request in flight.
 struct SentClaim {
-    reply: Wait,
+    response: Wait,
     /// The request, in case the leader wants it repeated.
     request: Op,
     conditions: ConditionMap,
@@ -50,7 +50,7 @@ impl<'a> CommitClaims<'a> {
     /// of the primary exclusively too.
     ///
     /// # Errors
-    /// The result of this attempt. It is [`LeaderReply::Broken`] if a transaction's reads are outdated, so that
+    /// The result of this attempt. It is [`LeaderResponse::Broken`] if a transaction's reads are outdated, so that
     /// waiting is pointless.
     pub(super) async fn wait(
         &mut self,
@@ -68,8 +68,8 @@ impl<'a> CommitClaims<'a> {
             let is_locked = at > 0 || locks_primary;
             let claim = self.claim(ticket, planned.part, is_locked);
             let request = Op::Leader(route, LeaderRequest::Claim(claim).into());
-            let reply = self.port.send(request.clone(), deadline);
-            in_flight.push(SentClaim { reply, request, conditions: planned.conditions });
+            let response = self.port.send(request.clone(), deadline);
+            in_flight.push(SentClaim { response, request, conditions: planned.conditions });
             if !self.is_interactive {
                 self.to_release.insert((route, ticket));
             }
@@ -79,18 +79,20 @@ impl<'a> CommitClaims<'a> {
         // resend.
         let all = poll_fn(|context| {
             let mut at = 0;
-            while let Some(SentClaim { reply, request, conditions }) = in_flight.get_mut(at) {
-                match Pin::new(&mut *reply).poll(context).map(Reply::into_leader_reply)? {
+            while let Some(SentClaim { response, request, conditions }) = in_flight.get_mut(at) {
+                match Pin::new(&mut *response).poll(context).map(Response::into_leader_response)? {
                     Poll::Pending => at += 1,
-                    Poll::Ready(LeaderReply::Resend) => *reply = self.port.send(request.clone(), deadline),
-                    Poll::Ready(LeaderReply::ClaimGranted { highest_ticket }) => {
+                    Poll::Ready(LeaderResponse::Resend) => {
+                        *response = self.port.send(request.clone(), deadline)
+                    }
+                    Poll::Ready(LeaderResponse::ClaimGranted { highest_ticket }) => {
                         self.port.observe_ticket(highest_ticket);
                         in_flight.swap_remove(at);
                     }
-                    Poll::Ready(LeaderReply::Broken { read }) => {
-                        return Poll::Ready(Err(conditions.outdated_read_reply(read)));
+                    Poll::Ready(LeaderResponse::Broken { read }) => {
+                        return Poll::Ready(Err(conditions.outdated_read_response(read)));
                     }
-                    Poll::Ready(other) => return Poll::Ready(Err(Reply::Leader(other.into()))),
+                    Poll::Ready(other) => return Poll::Ready(Err(Response::Leader(other.into()))),
                 }
             }
             if in_flight.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
@@ -124,7 +126,7 @@ impl<'a> CommitClaims<'a> {
 
     /// Ends the commit. A successful commit has already released its claims, and otherwise `drop` releases them.
     pub(super) fn end(mut self, result: Outcome) -> Outcome {
-        if result.as_ref().is_ok_and(Reply::is_written) {
+        if result.as_ref().is_ok_and(Response::is_written) {
             self.to_release.clear();
         }
         result

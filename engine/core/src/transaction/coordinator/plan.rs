@@ -3,9 +3,9 @@
 //! The coordinator makes a new plan for each attempt, because shards may have split or merged. A range delete is
 //! cut at the shard boundaries. A range condition cannot be cut, because its row count applies to the whole range.
 
-use crate::op::{Outcome, Reply, Transact};
+use crate::op::{Outcome, Response, Transact};
 use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Part, Span, TRANSACTION_BYTES_MAX};
-use floe_shard::{CommandError, Descriptor, KeyRange, LeaderReply, Refusal, Route, ShardMap};
+use floe_shard::{CommandError, Descriptor, KeyRange, LeaderResponse, Rejection, Route, ShardMap};
 use std::collections::BTreeMap;
 
 /// One shard's part of a batch.
@@ -24,19 +24,19 @@ impl ConditionMap {
     /// Renumbers a failed condition or an outdated read in a shard's result, so that it refers to the client's batch.
     pub(super) fn translate(&self, result: Outcome) -> Outcome {
         match result? {
-            Reply::ConditionFailed { condition } => {
-                Ok(Reply::ConditionFailed { condition: self.get(condition).ok_or(Reply::MISMATCHED)? })
+            Response::ConditionFailed { condition } => {
+                Ok(Response::ConditionFailed { condition: self.get(condition).ok_or(Response::MISMATCHED)? })
             }
-            Reply::Leader(reply) if let LeaderReply::Broken { read } = *reply => {
-                Ok(self.outdated_read_reply(read))
+            Response::Leader(response) if let LeaderResponse::Broken { read } = *response => {
+                Ok(self.outdated_read_response(read))
             }
-            reply => Ok(reply),
+            response => Ok(response),
         }
     }
 
-    /// Returns the reply for the client if a shard has found that this read of its part is outdated.
-    pub(super) fn outdated_read_reply(&self, read: Option<u32>) -> Reply {
-        Reply::Leader(LeaderReply::Broken { read: read.and_then(|at| self.get(at)) }.into())
+    /// Returns the response for the client if a shard has found that this read of its part is outdated.
+    pub(super) fn outdated_read_response(&self, read: Option<u32>) -> Response {
+        Response::Leader(LeaderResponse::Broken { read: read.and_then(|at| self.get(at)) }.into())
     }
 
     fn get(&self, at: u32) -> Option<u32> {
@@ -77,7 +77,7 @@ impl CommitPlan {
             // A shard has split inside a range that was read. Report a conflict, so that the transaction reads it
             // again.
             if !check.span().is_within(&shard.range) {
-                return Err(Reply::ConditionFailed { condition: position });
+                return Err(Response::ConditionFailed { condition: position });
             }
             planned.part.checks.push(check.clone());
             planned.conditions.0.push(position);
@@ -95,14 +95,16 @@ impl CommitPlan {
             planned.part.changes.push(change);
             if bytes > TRANSACTION_BYTES_MAX {
                 let error = CommandError::TransactionTooLarge(bytes);
-                return Err(Reply::bad_command(format!("after dividing it among its shards: {error}")));
+                return Err(Response::bad_command(format!("after dividing it among its shards: {error}")));
             }
             Ok(())
         };
         for change in &batch.changes {
             if let Change::Append(append) = change {
                 if append.routing_key() != *primary {
-                    return Err(Reply::bad_command("an append's routing key must be the primary key".into()));
+                    return Err(Response::bad_command(
+                        "an append's routing key must be the primary key".into(),
+                    ));
                 }
                 add(owner(primary), change.clone())?;
             } else if let Span::Key(key) = change.span() {
@@ -139,7 +141,7 @@ impl CommitPlan {
             return Ok(());
         }
         let exempt = if batch.has_appends() { "the shard of the appends" } else { "one shard" };
-        Err(Reply::bad_command(format!(
+        Err(Response::bad_command(format!(
             "{bytes} bytes in one shard; only {exempt} may receive more than {LOCKED_PART_BYTES_MAX} bytes"
         )))
     }
@@ -147,7 +149,7 @@ impl CommitPlan {
     fn part_for(&mut self, shard: &Descriptor) -> Outcome<&mut PlannedPart> {
         match shard.route() {
             // Epoch 0 marks a range that the routing table does not know yet.
-            Route { shard, range_epoch: 0 } => Err(Reply::Refused(Refusal::NoSuchShard { shard })),
+            Route { shard, range_epoch: 0 } => Err(Response::Rejected(Rejection::NoSuchShard { shard })),
             route if route == self.primary_route => Ok(&mut self.primary),
             route => Ok(self.others.entry(route).or_default()),
         }

@@ -22,7 +22,7 @@
 mod planted;
 
 use super::silent_shards::SilentShards;
-use crate::op::{Outcome, Reply};
+use crate::op::{Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
@@ -30,7 +30,7 @@ use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{
     Cleanup, RecoveryKind, SmallBytes, Span, TransactionId, TransactionRecovery, witness_of,
 };
-use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
+use floe_shard::{Descriptor, LeaderRequest, Rejection, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -236,7 +236,7 @@ impl Resolver {
     ) -> Decision {
         let decide = Cleanup::Decide { id, primary: primary.clone(), commits };
         match self.send_cleanup(primary, decide, deadline).await {
-            Ok(Reply::Done) => Decision::Settled,
+            Ok(Response::Done) => Decision::Settled,
             Ok(_) => Decision::PartGone,
             Err(_) => Decision::NoResponse,
         }
@@ -250,9 +250,9 @@ impl Resolver {
         deadline: Nanos,
     ) -> Option<TransactionStatus> {
         match self.send_cleanup(&key, Cleanup::CheckStatus { id, key: key.clone() }, deadline).await {
-            Ok(Reply::Done) => Some(TransactionStatus::Committed),
-            Ok(Reply::ConditionFailed { .. }) => Some(TransactionStatus::Staged),
-            Err(Reply::Refused(Refusal::Aborted)) => Some(TransactionStatus::Aborted),
+            Ok(Response::Done) => Some(TransactionStatus::Committed),
+            Ok(Response::ConditionFailed { .. }) => Some(TransactionStatus::Staged),
+            Err(Response::Rejected(Rejection::Aborted)) => Some(TransactionStatus::Aborted),
             _ => None,
         }
     }
@@ -262,8 +262,8 @@ impl Resolver {
         let position = Position::At(key.to_bytes());
         let request = LeaderRequest::Cleanup(cleanup);
         let send = |shard: &Descriptor| port.send_to_leader(shard.route(), request.clone(), deadline);
-        let (_, reply) = port.route(&position, deadline, send).await?;
-        Ok(reply)
+        let (_, response) = port.route(&position, deadline, send).await?;
+        Ok(response)
     }
 
     /// Writes or discards the parts, retrying until the deadline. Returns the transactions that may still have a
@@ -290,13 +290,13 @@ impl Resolver {
                     assert!(commits, "`CommitAll` would write {} parts that must be discarded", group.len());
                     Cleanup::CommitAll(group.iter().map(|(_, (id, _))| *id).collect())
                 };
-                let reply = self.port.send_to_leader(route, LeaderRequest::Cleanup(cleanup), deadline);
-                sent.push((reply, group));
+                let response = self.port.send_to_leader(route, LeaderRequest::Cleanup(cleanup), deadline);
+                sent.push((response, group));
             }
-            for (reply, group) in sent {
-                match reply.await.outcome() {
-                    Ok(Reply::Done) => {}
-                    Err(Reply::Refused(Refusal::Unavailable { .. })) => {
+            for (response, group) in sent {
+                match response.await.outcome() {
+                    Ok(Response::Done) => {}
+                    Err(Response::Rejected(Rejection::Unavailable { .. })) => {
                         unresolved.extend(group.iter().map(|(_, (id, _))| id))
                     }
                     _ => parts.extend(group.iter().map(|(_, part)| part.clone())),

@@ -2,7 +2,7 @@
 
 use super::Coordinator;
 use crate::metrics::CoreMetrics;
-use crate::op::{Op, Outcome, Reply};
+use crate::op::{Op, Outcome, Response};
 use crate::placement::ClusterState;
 use crate::protocol::control::LockedKey;
 use crate::routing::port::Port;
@@ -55,7 +55,7 @@ impl Service {
     pub fn check_machine(&self) -> Outcome<()> {
         let reason =
             "only the built-in stores support transactions, and this cluster has a custom state machine";
-        self.has_built_in_store.ok_or_else(|| Reply::bad_command(reason.into()))
+        self.has_built_in_store.ok_or_else(|| Response::bad_command(reason.into()))
     }
 
     pub async fn serve(&self, op: Op, deadline: Nanos) -> Outcome {

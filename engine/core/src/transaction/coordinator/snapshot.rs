@@ -5,7 +5,7 @@
 use super::pause_timeouts::{Patience, PauseTimeouts};
 use super::snapshot_batcher::SnapshotBatcher;
 use super::snapshot_round::{REJECTED, Round, Selection, TOO_SLOW};
-use crate::op::{HeldView, Outcome, Reply};
+use crate::op::{HeldView, Outcome, Response};
 use crate::routing::port::{Backoff, Port};
 use crate::transaction::common::{normalized, release_views};
 use crate::transaction::view_list::{self, ViewLists};
@@ -43,7 +43,7 @@ impl SnapshotCoordinator {
     /// Takes a snapshot, retrying until the deadline.
     pub(super) async fn take(&self, request: SnapshotRequest, deadline: Nanos) -> Outcome {
         let ranges = normalized(request.spans.iter().map(Span::to_range).collect())
-            .map_err(|error| Reply::bad_command(error.to_string()))?;
+            .map_err(|error| Response::bad_command(error.to_string()))?;
         let spans = Vec::from_iter(ranges.into_iter().map(Span::from));
         let mut backoff = Backoff::default();
         let mut patience = Patience::LOWEST;
@@ -89,18 +89,18 @@ impl SnapshotCoordinator {
         let bytes = view_list::size_of_views(&views);
         let bytes_max = if request.accepts_list { len_limit(RESPONSE_BYTES_MAX) } else { RESPONSE_BYTES_MAX };
         if bytes <= bytes_max {
-            return Ok(Reply::Snapshot((id, views).into()));
+            return Ok(Response::Snapshot((id, views).into()));
         }
 
         let views = Arc::<[HeldView]>::from(views);
         let failure = if !request.accepts_list {
-            Reply::bad_command(format!(
+            Response::bad_command(format!(
                 "the snapshot's list of shards has {bytes} bytes, which is too long for this client: upgrade it"
             ))
         } else if let Some(address) = self.lists.hold(&*self.port, id, views.clone()) {
-            return Ok(Reply::Snapshot((id, vec![address]).into()));
+            return Ok(Response::Snapshot((id, vec![address]).into()));
         } else {
-            Reply::busy(BusyReason::Views)
+            Response::busy(BusyReason::Views)
         };
         release_views(&*self.port, id, &views, request.backup.is_some());
         Err(failure)

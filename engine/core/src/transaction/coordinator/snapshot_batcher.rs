@@ -15,7 +15,7 @@ mod planted;
 
 use super::pause_timeouts::{Patience, PauseTimeouts};
 use super::snapshot_round::{REJECTED, Round, Selection, TakenViews};
-use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
+use crate::op::{HeldView, HolderRequest, Op, Outcome, Response};
 use crate::routing::port::{MS, Port};
 use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
@@ -101,13 +101,13 @@ impl SnapshotBatcher {
         }
 
         match wait_until(&*self.port, deadline, Wait { slot: slot.clone(), deadline }).await {
-            Ok(Reply::Snapshot(snapshot)) => Ok(*snapshot),
+            Ok(Response::Snapshot(snapshot)) => Ok(*snapshot),
             Ok(failure) => Err(failure),
             Err(timeout) => {
                 // The round may still succeed, and nobody else would release this caller's views.
                 let port = self.port.clone();
-                slot.redirect(move |reply| {
-                    if let Reply::Snapshot(snapshot) = reply {
+                slot.redirect(move |response| {
+                    if let Response::Snapshot(snapshot) = response {
                         release_views(&*port, snapshot.0, &snapshot.1, false);
                     }
                 });
@@ -133,7 +133,8 @@ impl SnapshotBatcher {
             let rest_ns = taken.rest_ns;
             if batch.callers == 1 {
                 self.on_shared(1);
-                let result = taken.results.remove(0).map(|views| Reply::Snapshot((taken.id, views).into()));
+                let result =
+                    taken.results.remove(0).map(|views| Response::Snapshot((taken.id, views).into()));
                 batch.slots[0][0].answer(result.into());
             } else {
                 spawn(Arc::clone(&self).share(taken, batch.slots));
@@ -187,20 +188,20 @@ impl SnapshotBatcher {
         let send =
             |(node, shares)| port.send(Op::Holder(node, HolderRequest::Share(taken.id, shares)), deadline);
         let mut failure = None;
-        for reply in Vec::from_iter(shares.into_iter().map(send)) {
-            failure = failure.or(reply.await.outcome().err());
+        for response in Vec::from_iter(shares.into_iter().map(send)) {
+            failure = failure.or(response.await.outcome().err());
         }
         match &failure {
             None => self.on_shared(snapshots.len()),
             // Smaller rounds can still fill the nodes. Once they are full, a round fails with `Busy` before this point.
-            Some(failure) if *failure == Reply::busy(BusyReason::Views) => {
+            Some(failure) if *failure == Response::busy(BusyReason::Views) => {
                 self.callers_max.store((snapshots.len() / 2).max(1), Relaxed)
             }
             Some(_) => {}
         }
         for (id, views, slot) in snapshots {
             if failure.is_none() {
-                slot.answer(Reply::Snapshot((id, views.clone()).into()));
+                slot.answer(Response::Snapshot((id, views.clone()).into()));
             } else {
                 release_views(port, id, views, false);
                 slot.answer(REJECTED);

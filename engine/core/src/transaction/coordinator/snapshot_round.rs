@@ -19,19 +19,19 @@
 
 use super::pause_timeouts::{Patience, PauseTimeouts};
 use super::windowed_sender::{LeaderCall, WindowedSender};
-use crate::op::{HeldView, Outcome, Reply};
+use crate::op::{HeldView, Outcome, Response};
 use crate::routing::port::Port;
 use crate::transaction::common::release_views;
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Span, Token};
-use floe_shard::{KeyRange, LeaderReply, LeaderRequest, Refusal, Route};
+use floe_shard::{KeyRange, LeaderRequest, LeaderResponse, Rejection, Route};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The result of a selection whose shards did not respond in time. A round with a longer timeout may succeed.
-pub(super) const TOO_SLOW: Reply = Reply::Refused(Refusal::DeadlinePassed);
+pub(super) const TOO_SLOW: Response = Response::Rejected(Rejection::DeadlinePassed);
 /// The result of a selection that has met a stuck lock, a split or a new leader. The next round may succeed.
-pub(super) const REJECTED: Reply = Reply::Refused(Refusal::Locked { leader: None });
+pub(super) const REJECTED: Response = Response::Rejected(Rejection::Locked { leader: None });
 
 /// The time that a round is allowed for each shard, and for each byte of its range, which its view repeats.
 const SHARD_NS: Nanos = 50_000;
@@ -140,12 +140,14 @@ impl<'a> Round<'a> {
     /// Waits until every shard is ready to be paused, or until the deadline.
     pub(super) async fn ping(&mut self, deadline: Nanos) {
         let calls = self.pings.keys().map(|&route| LeaderCall::new(route, LeaderRequest::Ping)).collect();
-        let replies = self.sender.send_all(calls, deadline).await;
-        for (ping, reply) in self.pings.values_mut().zip(replies) {
+        let responses = self.sender.send_all(calls, deadline).await;
+        for (ping, response) in self.pings.values_mut().zip(responses) {
             // `NotLeader` ends the call, so that the client can try a node that reaches the leader.
-            *ping = match reply {
-                Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }) => Err(REJECTED),
-                reply => reply.outcome().map(drop),
+            *ping = match response {
+                Response::Rejected(Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }) => {
+                    Err(REJECTED)
+                }
+                response => response.outcome().map(drop),
             };
         }
     }
@@ -191,10 +193,10 @@ impl<'a> Round<'a> {
             let request = LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup };
             LeaderCall { bytes, ..LeaderCall::new(pause.shard.route, request) }
         }));
-        let replies = self.sender.send_all(calls, self.port.now() + self.timeout_ns).await;
-        Vec::from_iter(replies.into_iter().map(|reply| match reply.into_leader_reply() {
-            Ok(LeaderReply::Paused(token)) => Ok(token),
-            Ok(_) => Err(Reply::MISMATCHED),
+        let responses = self.sender.send_all(calls, self.port.now() + self.timeout_ns).await;
+        Vec::from_iter(responses.into_iter().map(|response| match response.into_leader_response() {
+            Ok(LeaderResponse::Paused(token)) => Ok(token),
+            Ok(_) => Err(Response::MISMATCHED),
             Err(failure) => Err(retry_if_misrouted(failure)),
         }))
     }
@@ -221,11 +223,11 @@ impl<'a> Round<'a> {
         let mut views = vec![Err(REJECTED); tokens.len()];
         let until = self.port.now() + 2 * self.limit_ns();
         self.sender
-            .send_each(calls, until, |call, reply| {
+            .send_each(calls, until, |call, response| {
                 let (at, _) = paused[call];
-                views[at] = match reply.outcome() {
+                views[at] = match response.outcome() {
                     // The range epoch is unchanged, so the routing table has the same range, and can share its memory.
-                    Ok(Reply::View(view)) => {
+                    Ok(Response::View(view)) => {
                         Ok(HeldView { span: plan.pauses[at].shard.range.clone().into(), ..*view })
                     }
                     // The pause has broken, most likely at its time limit.
@@ -238,7 +240,7 @@ impl<'a> Round<'a> {
     }
 }
 
-fn retry_if_misrouted(failure: Reply) -> Reply {
+fn retry_if_misrouted(failure: Response) -> Response {
     if failure.is_routing_failure() { REJECTED } else { failure }
 }
 

@@ -14,13 +14,13 @@
 //! take two rounds for the next two seconds. A single caller meets no lock, and keeps one round.
 
 use super::plan::CommitPlan;
-use crate::op::{Outcome, Reply, Transact};
+use crate::op::{Outcome, Response, Transact};
 use crate::routing::port::MS;
 use floe_os::environment::len_limit;
 use floe_os::sys::crc64;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Span};
-use floe_shard::{Refusal, ShardId};
+use floe_shard::{Rejection, ShardId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -94,9 +94,9 @@ impl StagingPolicy {
     pub(super) fn on_result(&self, now: Nanos, shard: ShardId, result: &Outcome) {
         match result {
             Err(
-                Reply::Unknown(_)
-                | Reply::Refused(
-                    Refusal::DeadlinePassed | Refusal::NotLeader { .. } | Refusal::Unavailable { .. },
+                Response::Unknown(_)
+                | Response::Rejected(
+                    Rejection::DeadlinePassed | Rejection::NotLeader { .. } | Rejection::Unavailable { .. },
                 ),
             ) => self.unresponsive_shards.insert(shard.0, now + UNRESPONSIVE_NS),
             _ => self.unresponsive_shards.remove(now, shard.0),
@@ -158,18 +158,20 @@ mod tests {
     use crate::routing::task::block_on;
     use crate::transaction::Coordinator;
     use floe_shard::transaction::TransactionStep;
-    use floe_shard::{CommandHead, LeaderReply, LeaderRequest, NodeId, UnknownReason, WriteBatch, pre_split};
+    use floe_shard::{
+        CommandHead, LeaderRequest, LeaderResponse, NodeId, UnknownReason, WriteBatch, pre_split,
+    };
     use std::collections::VecDeque;
     use std::sync::Arc;
 
-    const LOCKED: Reply = Reply::Refused(Refusal::Locked { leader: None });
-    const SILENCE: Reply = Reply::Unknown(UnknownReason::DeadlinePassed);
+    const LOCKED: Response = Response::Rejected(Rejection::Locked { leader: None });
+    const SILENCE: Response = Response::Unknown(UnknownReason::DeadlinePassed);
 
-    /// Two shards that give scripted replies to their next steps, and accept all others.
+    /// Two shards that give scripted responses to their next steps, and accept all others.
     struct ScriptedShards {
         table: RoutingTable,
         now: AtomicU64,
-        replies: Mutex<VecDeque<Reply>>,
+        responses: Mutex<VecDeque<Response>>,
         /// The first letter of each step that has arrived.
         steps: Mutex<String>,
     }
@@ -185,12 +187,12 @@ mod tests {
             let Some(command) = op.command() else {
                 let is_claim =
                     matches!(&op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Claim(_)));
-                let granted = Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into());
-                return ready(if is_claim { granted } else { Reply::Done });
+                let granted = Response::Leader(LeaderResponse::ClaimGranted { highest_ticket: 0 }.into());
+                return ready(if is_claim { granted } else { Response::Done });
             };
             let step = TransactionStep::decode(CommandHead::split(command).unwrap().1).unwrap();
             self.steps.lock().push_str(&format!("{step:?}")[..1]);
-            ready(self.replies.lock().pop_front().unwrap_or(Reply::Done))
+            ready(self.responses.lock().pop_front().unwrap_or(Response::Done))
         }
     }
 
@@ -204,7 +206,7 @@ mod tests {
         let shards = Arc::new(ScriptedShards {
             table,
             now: 0.into(),
-            replies: Mutex::default(),
+            responses: Mutex::default(),
             steps: Mutex::default(),
         });
         let coordinator = Coordinator::new(shards.clone(), 1, 1, Arc::default());
@@ -213,13 +215,13 @@ mod tests {
 
     /// Commits an order, an addition in the same shard, and a row in the other one. Returns the steps that this takes:
     /// `SS` is one round, and `PC` is two.
-    fn commit(Node { shards, coordinator }: &Node, counter: &'static str, replies: &[Reply]) -> String {
-        shards.replies.lock().extend(replies.iter().cloned());
+    fn commit(Node { shards, coordinator }: &Node, counter: &'static str, responses: &[Response]) -> String {
+        shards.responses.lock().extend(responses.iter().cloned());
         let batch =
             (&*WriteBatch::new().if_absent("order").put("order", "").add(counter, 1).put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "order".into(), stamp: None }.into(), None);
         let outcome = block_on(coordinator.serve(op, shards.clock() + BACKGROUND_TIMEOUT_NS), 0);
-        assert_eq!(outcome, Some(Ok(Reply::Done)));
+        assert_eq!(outcome, Some(Ok(Response::Done)));
         std::mem::take(&mut shards.steps.lock())
     }
 
@@ -237,12 +239,12 @@ mod tests {
     #[test]
     fn silent_shard_disables_staging_until_it_responds() {
         let node = new_node();
-        assert_eq!(commit(&node, "a", &[Reply::Done, SILENCE, SILENCE]), "SSPPC");
+        assert_eq!(commit(&node, "a", &[Response::Done, SILENCE, SILENCE]), "SSPPC");
         assert_eq!(commit(&node, "b", &[]), "SS");
 
         // Later calls know of it too, so they do not even try.
-        let no_leader = Reply::Refused(Refusal::NotLeader { leader: None });
-        node.shards.replies.lock().extend([Reply::Done, no_leader.clone()]);
+        let no_leader = Response::Rejected(Rejection::NotLeader { leader: None });
+        node.shards.responses.lock().extend([Response::Done, no_leader.clone()]);
         let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "k".into(), stamp: None }.into(), None);
         assert_eq!(block_on(node.coordinator.serve(op, BACKGROUND_TIMEOUT_NS), 0), Some(Err(no_leader)));
@@ -255,13 +257,13 @@ mod tests {
     fn exactly_once_commit_is_not_retried_under_a_stamp_that_the_primary_may_have_recorded() {
         let Node { shards, coordinator } = new_node();
         let commit = |stamp| {
-            shards.replies.lock().extend([SILENCE, LOCKED]);
+            shards.responses.lock().extend([SILENCE, LOCKED]);
             let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
             let op = Op::Transact(Transact { batch, primary: "k".into(), stamp }.into(), None);
             block_on(coordinator.serve(op, BACKGROUND_TIMEOUT_NS), 0)
         };
         assert_eq!(commit(Some((1, 1, 1))), Some(Err(SILENCE)));
         assert_eq!(*shards.steps.lock(), "SS");
-        assert_eq!(commit(None), Some(Ok(Reply::Done)));
+        assert_eq!(commit(None), Some(Ok(Response::Done)));
     }
 }

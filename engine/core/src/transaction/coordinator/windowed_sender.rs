@@ -1,7 +1,7 @@
 //! [`WindowedSender`] sends a request to each of many leaders. It does so in windows, because a snapshot may have more
 //! shards than a core accepts requests, and their ranges may have more bytes than a connection queues.
 
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::routing::port::Port;
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
@@ -37,22 +37,22 @@ impl<'a> WindowedSender<'a> {
         Self { port, window: len_limit(WINDOW_MAX) }
     }
 
-    /// Returns the replies in the order of the calls.
-    pub(super) async fn send_all(&mut self, calls: Vec<LeaderCall>, deadline: Nanos) -> Vec<Reply> {
-        let mut replies = vec![Reply::MISMATCHED; calls.len()];
-        self.send_each(calls, deadline, |at, reply| replies[at] = reply).await;
-        replies
+    /// Returns the responses in the order of the calls.
+    pub(super) async fn send_all(&mut self, calls: Vec<LeaderCall>, deadline: Nanos) -> Vec<Response> {
+        let mut responses = vec![Response::MISMATCHED; calls.len()];
+        self.send_each(calls, deadline, |at, response| responses[at] = response).await;
+        responses
     }
 
-    /// Passes each reply to `take` with the position of its call, in any order. A request that is rejected as busy is
+    /// Passes each response to `take` with the position of its call, in any order. A request that is rejected as busy is
     /// retried as long as other requests get through.
     pub(super) async fn send_each(
         &mut self,
         calls: Vec<LeaderCall>,
         deadline: Nanos,
-        mut take: impl FnMut(usize, Reply),
+        mut take: impl FnMut(usize, Response),
     ) {
-        let busy = Reply::busy(BusyReason::Requests);
+        let busy = Response::busy(BusyReason::Requests);
         let mut unsent = VecDeque::from_iter(calls.into_iter().enumerate());
         while !unsent.is_empty() {
             let mut sent = Vec::new();
@@ -66,10 +66,10 @@ impl<'a> WindowedSender<'a> {
 
             let count = sent.len();
             let mut rejected = Vec::new();
-            for (at, reply, call) in sent {
-                match reply.await {
-                    reply if reply == busy => rejected.push((at, call)),
-                    reply => take(at, reply),
+            for (at, response, call) in sent {
+                match response.await {
+                    response if response == busy => rejected.push((at, call)),
+                    response => take(at, response),
                 }
             }
             if rejected.len() == count {

@@ -2,7 +2,7 @@
 //! that often takes minutes, so the leaders here only respond.
 
 use super::finish;
-use crate::op::{HeldView, Op, Reply};
+use crate::op::{HeldView, Op, Response};
 use crate::protocol::codec::FRAME_BYTES_MAX;
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::{Position, RoutingTable};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::Token;
 use floe_shard::{
-    KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, NodeId, Refusal, ShardId, StateView, ViewId,
+    KEY_BYTES_MAX, KeyRange, LeaderRequest, LeaderResponse, NodeId, Rejection, ShardId, StateView, ViewId,
     pre_split,
 };
 use std::assert_matches;
@@ -52,15 +52,17 @@ impl Node {
         HeldView { shard: shard.0, span, index: shard.0 + 7, node: 1, number: shard.0 + 9 }
     }
 
-    fn respond(&self, op: Op) -> Reply {
+    fn respond(&self, op: Op) -> Response {
         match op {
             Op::Snapshot { .. } => {
                 finish(self.coordinator.get().unwrap().upgrade().unwrap().serve(op, DEADLINE)).into()
             }
             Op::Leader(route, request) => match *request {
-                LeaderRequest::Pause { .. } => Reply::Leader(LeaderReply::Paused(Token::default()).into()),
-                LeaderRequest::Resume { .. } => Reply::View(self.view_of(route.shard).into()),
-                _ => Reply::Leader(LeaderReply::Done.into()),
+                LeaderRequest::Pause { .. } => {
+                    Response::Leader(LeaderResponse::Paused(Token::default()).into())
+                }
+                LeaderRequest::Resume { .. } => Response::View(self.view_of(route.shard).into()),
+                _ => Response::Leader(LeaderResponse::Done.into()),
             },
             Op::Holder(_, request) => self.views.serve(0, request),
             Op::Read { ref query, .. } => self.views.read(0, op.view().unwrap(), query),
@@ -92,9 +94,13 @@ impl Port for Node {
         self.views.hold_alone(0, snapshot, state)
     }
     fn send(&self, op: Op, _: Nanos) -> Wait {
-        let reply = self.respond(op.clone());
-        assert!(op.accepts(&reply) && reply.row_bytes() < FRAME_BYTES_MAX, "{} bytes", reply.row_bytes());
-        ready(reply)
+        let response = self.respond(op.clone());
+        assert!(
+            op.accepts(&response) && response.row_bytes() < FRAME_BYTES_MAX,
+            "{} bytes",
+            response.row_bytes()
+        );
+        ready(response)
     }
 }
 
@@ -117,5 +123,5 @@ fn snapshot_and_backup_get_all_views_of_a_list_that_exceeds_a_frame() {
 fn client_that_cannot_read_a_list_is_rejected() {
     let (node, _coordinator) = Node::start();
     let request = Op::Snapshot { spans: vec![KeyRange::all().into()], backup: None, accepts_list: false };
-    assert_matches!(node.respond(request), Reply::Refused(Refusal::BadCommand { .. }));
+    assert_matches!(node.respond(request), Response::Rejected(Rejection::BadCommand { .. }));
 }

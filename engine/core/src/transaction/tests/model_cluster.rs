@@ -1,6 +1,6 @@
 //! [`ModelCluster`] is a [`Port`] with rows, snapshots, a role and a manual clock, for the tests of whole calls.
 
-use crate::op::{HeldView, HolderRequest, Op, Reply};
+use crate::op::{HeldView, HolderRequest, Op, Response};
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::{Position, RoutingTable};
 use crate::routing::slot::{Slot, Wait};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, Check, Page, Pages, Part, Span, Ticket, Token};
 use floe_shard::{
-    BusyReason, KeyRange, LeaderReply, LeaderRequest, NodeId, Query, QueryResult, Refusal, Rest, Row,
+    BusyReason, KeyRange, LeaderRequest, LeaderResponse, NodeId, Query, QueryResult, Rejection, Rest, Row,
     Versioned, pre_split,
 };
 use parking_lot::Mutex;
@@ -30,8 +30,8 @@ pub(super) struct ModelCluster {
 #[derive(Default)]
 pub(super) struct ModelState {
     now: Nanos,
-    /// The replies that are not due yet, by time and then in the order of their requests.
-    timers: BTreeMap<(Nanos, u64), (Arc<Slot>, Reply)>,
+    /// The responses that are not due yet, by time and then in the order of their requests.
+    timers: BTreeMap<(Nanos, u64), (Arc<Slot>, Response)>,
     last_number: u64,
     rows: Rows,
     /// The version of the last write. Any write breaks all locks.
@@ -88,14 +88,14 @@ impl ModelState {
         rkyv::from_bytes::<Token, rkyv::rancor::Error>(&bytes).unwrap()
     }
 
-    fn reply_after(&mut self, ns: Nanos, reply: Reply) -> Wait {
+    fn reply_after(&mut self, ns: Nanos, response: Response) -> Wait {
         let slot = Slot::new();
         self.last_number += 1;
-        self.timers.insert((self.now + ns, self.last_number), (slot.clone(), reply));
+        self.timers.insert((self.now + ns, self.last_number), (slot.clone(), response));
         Wait { slot, deadline: self.now + ns }
     }
 
-    fn serve_at_leader(&mut self, shard: u64, request: &LeaderRequest) -> LeaderReply {
+    fn serve_at_leader(&mut self, shard: u64, request: &LeaderRequest) -> LeaderResponse {
         match request {
             LeaderRequest::ReadMany(reads) => {
                 self.has_claims |= reads.ticket.is_some();
@@ -118,38 +118,38 @@ impl ModelState {
                     }
                 }
                 let age_ns = if are_old { Nanos::MAX } else { 0 };
-                LeaderReply::Pages(Pages { age_ns, ..Pages::without_age(pages) })
+                LeaderResponse::Pages(Pages { age_ns, ..Pages::without_age(pages) })
             }
             LeaderRequest::Leave(ticket) => {
                 self.claims.remove(&(shard, *ticket));
-                LeaderReply::Done
+                LeaderResponse::Done
             }
             LeaderRequest::Validate { lock, .. } if *lock != self.lock() => {
-                LeaderReply::Broken { read: None }
+                LeaderResponse::Broken { read: None }
             }
             LeaderRequest::Release { reader } => {
                 self.locks.remove(&(shard, *reader));
-                LeaderReply::Done
+                LeaderResponse::Done
             }
-            _ => LeaderReply::Done,
+            _ => LeaderResponse::Done,
         }
     }
 
-    /// Sends a leader's reply once the leader has had the time to read its rows.
-    fn reply_when_read(&mut self, reply: LeaderReply, deadline: Nanos) -> Wait {
-        let rows: usize = match &reply {
-            LeaderReply::Pages(found) => found.pages.iter().map(|page| page.rows.len().max(1)).sum(),
+    /// Sends a leader's response once the leader has had the time to read its rows.
+    fn reply_when_read(&mut self, response: LeaderResponse, deadline: Nanos) -> Wait {
+        let rows: usize = match &response {
+            LeaderResponse::Pages(found) => found.pages.iter().map(|page| page.rows.len().max(1)).sum(),
             _ => 1,
         };
         self.leader_busy_until = self.leader_busy_until.max(self.now) + rows as u64 * self.row_cost_ns;
         if self.leader_busy_until > deadline {
             return self.time_out(deadline);
         }
-        self.reply_after(self.leader_busy_until - self.now, Reply::Leader(reply.into()))
+        self.reply_after(self.leader_busy_until - self.now, Response::Leader(response.into()))
     }
 
     fn time_out(&mut self, deadline: Nanos) -> Wait {
-        self.reply_after(deadline.saturating_sub(self.now), Reply::Refused(Refusal::DeadlinePassed))
+        self.reply_after(deadline.saturating_sub(self.now), Response::Rejected(Rejection::DeadlinePassed))
     }
 
     /// Returns how long a request for a snapshot waits for its round. The node rests for three rounds after each.
@@ -165,16 +165,16 @@ impl ModelState {
         rounds[rounds.len() - 1] - self.now
     }
 
-    fn take_snapshot(&mut self, ranges: Vec<KeyRange>, table: &RoutingTable) -> Reply {
+    fn take_snapshot(&mut self, ranges: Vec<KeyRange>, table: &RoutingTable) -> Response {
         let is_granted = |range: &KeyRange| {
             self.grants.as_ref().is_none_or(|grants| grants.iter().any(|grant| grant.covers(range)))
         };
         if !ranges.iter().all(is_granted) {
-            return Reply::Refused(Refusal::Denied { reason: "the role".into() });
+            return Response::Rejected(Rejection::Denied { reason: "the role".into() });
         }
         if self.busy_snapshots > 0 {
             self.busy_snapshots -= 1;
-            return Reply::busy(BusyReason::Views);
+            return Response::busy(BusyReason::Views);
         }
         self.snapshot_requests.push(ranges.clone());
         let number = self.snapshot_requests.len() as u64;
@@ -185,7 +185,7 @@ impl ModelState {
             let span = shard.range.clone().into();
             views.push(HeldView { shard: shard.shard.0, span, index: self.version, node: 1, number });
         }
-        Reply::Snapshot((number.into(), views).into())
+        Response::Snapshot((number.into(), views).into())
     }
 
     fn holds(&self, check: &Check, table: &RoutingTable) -> bool {
@@ -202,17 +202,17 @@ impl ModelState {
         holds && table.map().covering(&range).count() == 1
     }
 
-    fn commit(&mut self, batch: &Part, table: &RoutingTable) -> Reply {
+    fn commit(&mut self, batch: &Part, table: &RoutingTable) -> Response {
         self.commits += 1;
         if let Some(at) = batch.checks.iter().position(|check| !self.holds(check, table)) {
-            return Reply::ConditionFailed { condition: at as u32 };
+            return Response::ConditionFailed { condition: at as u32 };
         }
         self.version += 1;
         for change in &batch.changes {
             let Change::Put(key, value) = change else { unreachable!("the tests only put") };
             self.rows.insert(key.to_bytes(), Versioned { version: self.version, value: value.to_bytes() });
         }
-        Reply::Written { version: self.version }
+        Response::Written { version: self.version }
     }
 }
 
@@ -261,10 +261,10 @@ impl ModelCluster {
         let Some(next) = state.timers.first_entry().filter(|next| next.key().0 <= until) else {
             return false;
         };
-        let ((at, _), (slot, reply)) = next.remove_entry();
+        let ((at, _), (slot, response)) = next.remove_entry();
         state.now = at;
         drop(state);
-        slot.answer(reply);
+        slot.answer(response);
         true
     }
 
@@ -319,7 +319,7 @@ impl Port for ModelCluster {
     }
 
     fn sleep(&self, ns: Nanos) -> Wait {
-        self.state.lock().reply_after(ns, Reply::Done)
+        self.state.lock().reply_after(ns, Response::Done)
     }
 
     fn routing_table(&self) -> &RoutingTable {
@@ -327,7 +327,7 @@ impl Port for ModelCluster {
     }
 
     fn look_up(&self, _: Position, _: Nanos) -> Wait {
-        ready(Reply::Done)
+        ready(Response::Done)
     }
 
     fn readable_ranges(&self, denial: Option<&str>) -> Vec<KeyRange> {
@@ -345,16 +345,16 @@ impl Port for ModelCluster {
         };
         if is_read && state.busy_reads > 0 {
             state.busy_reads -= 1;
-            return ready(Reply::busy(BusyReason::Transport));
+            return ready(Response::busy(BusyReason::Transport));
         }
         let is_stuck = |span: &Span| state.stuck_key.is_some_and(|key| span.to_range().contains(key));
         ready(match op {
             Op::Leader(route, request) => {
-                let reply = state.serve_at_leader(route.shard.0, &request);
+                let response = state.serve_at_leader(route.shard.0, &request);
                 if state.row_cost_ns > 0 {
-                    return state.reply_when_read(reply, deadline);
+                    return state.reply_when_read(response, deadline);
                 }
-                Reply::Leader(reply.into())
+                Response::Leader(response.into())
             }
             Op::Transact(transact, _) => state.commit(&transact.batch, &self.table),
             Op::Snapshot { spans, .. }
@@ -364,21 +364,21 @@ impl Port for ModelCluster {
             }
             Op::Snapshot { spans, .. } => {
                 let latency_ns = state.wait_for_round() + state.snapshot_latency_ns;
-                let reply = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
-                return state.reply_after(latency_ns, reply);
+                let response = state.take_snapshot(spans.iter().map(Span::to_range).collect(), &self.table);
+                return state.reply_after(latency_ns, response);
             }
             Op::Holder(_, request) => {
                 if let HolderRequest::Release(id) = request {
                     state.held.remove(&(id as u64));
                 }
-                Reply::Done
+                Response::Done
             }
             Op::Read { query: Query::Scan { start, end, limit, reverse, view: Some(view), .. }, .. } => {
                 let Some(held) = state.held.get(&view.number) else {
-                    return ready(Reply::Refused(Refusal::ViewGone));
+                    return ready(Response::Rejected(Rejection::ViewGone));
                 };
                 let (rows, has_more) = rows_in(held, &KeyRange { start, end }, limit, reverse);
-                Reply::Rows { rows, rest: if has_more { Rest::More } else { Rest::Nothing } }
+                Response::Rows { rows, rest: if has_more { Rest::More } else { Rest::Nothing } }
             }
             other => unreachable!("the model does not serve {other:?}"),
         })

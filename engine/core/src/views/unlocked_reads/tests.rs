@@ -4,7 +4,7 @@ use super::*;
 use crate::routing::port::MS;
 use floe_shard::transaction::{Access, Pages, Reads, Span, Ticket, Token};
 use floe_shard::{
-    CoreAddr, LeaderReply, LeaderRequest, MemoryStore, MultiRaft, NodeId, RequestId, Route, ShardConfig,
+    CoreAddr, LeaderRequest, LeaderResponse, MemoryStore, MultiRaft, NodeId, RequestId, Route, ShardConfig,
     ShardId, encode_put, pre_split,
 };
 use std::sync::Arc;
@@ -58,8 +58,8 @@ impl Leader {
 
     fn serve_at(&self, route: Route, reads: Reads) -> Option<Pages> {
         let op = Op::Leader(route, LeaderRequest::ReadMany(reads.into()).into());
-        let (reply, key_count) = serve(&self.cells, &op, || self.now)?;
-        let Ok(LeaderReply::Pages(found)) = reply.into_leader_reply() else {
+        let (response, key_count) = serve(&self.cells, &op, || self.now)?;
+        let Ok(LeaderResponse::Pages(found)) = response.into_leader_response() else {
             panic!("the reply has no pages")
         };
         assert_eq!(found.pages.len() as u64, key_count);

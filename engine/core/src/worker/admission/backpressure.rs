@@ -51,7 +51,7 @@ pub(crate) fn lacks_segments(config: &WorkerConfig, wal: &Wal) -> bool {
 }
 
 /// Tells the replicas which proposals to reject. It is cheap enough to be called in every turn.
-pub(crate) fn refuse_proposals(
+pub(crate) fn reject_proposals(
     log_bytes_max: u64,
     config: &WorkerConfig,
     wal: &mut Wal,
@@ -69,8 +69,8 @@ pub(crate) fn refuse_proposals(
     } else {
         None
     };
-    multi.refuse_proposals(reason);
-    multi.refuse_growth(disk > Fill::Sufficient);
+    multi.reject_proposals(reason);
+    multi.reject_growth(disk > Fill::Sufficient);
     wal.set_disk_nearly_full(disk > Fill::Sufficient);
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Every core executes the moves and splits that the registry orders for the shards that it leads. It also posts
 //! changes to those shards, called *news*, to the node's `ClusterState`. The core that owns the meta shard's id
-//! collects the news of all cores into the node's periodic report, and stores the reply in the `ClusterState`,
+//! collects the news of all cores into the node's periodic report, and stores the response in the `ClusterState`,
 //! where the other cores find it.
 //!
 //! Reports are incremental: a shard is included only if it has changed since the current placement driver was last
@@ -12,7 +12,7 @@ use super::driver_host::leads_meta_shard;
 use super::ownership::{destroy_if_superseded, maybe_survey};
 use super::splits::{RangePoller, check_missed_voters};
 use crate::op::Op;
-use crate::placement::{ClusterLog, ClusterState, MetaReply, MetaRequest, Report, ShardReport};
+use crate::placement::{ClusterLog, ClusterState, MetaRequest, MetaResponse, Report, ShardReport};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::worker::context::Context;
 use crate::worker::monitoring::load;
@@ -70,7 +70,7 @@ pub(crate) struct Agent {
     /// Whether news was left over because that report was full.
     is_report_full: bool,
     /// Why the placement driver rejected the last report.
-    refusal: Option<String>,
+    rejection: Option<String>,
     /// The shards that had move orders when the registry was last read.
     moving: BTreeSet<ShardId>,
     pub(crate) ranges: RangePoller,
@@ -94,9 +94,9 @@ impl Agent {
         if !is_participating {
             return;
         }
-        if let Some(reply) = router.take_report_reply() {
-            let is_accepted = matches!(reply, Ok(MetaReply::ReportAccepted { .. }));
-            self.on_reply(reply, cluster_state, cx);
+        if let Some(response) = router.take_report_response() {
+            let is_accepted = matches!(response, Ok(MetaResponse::ReportAccepted { .. }));
+            self.on_control_response(response, cluster_state, cx);
             if is_accepted {
                 self.maybe_report_load(cluster_state, router, cx);
             }
@@ -312,24 +312,24 @@ impl Agent {
         }
     }
 
-    /// Handles the reply to a regular report or a load report.
-    fn on_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
+    /// Handles the response to a regular report or a load report.
+    fn on_control_response(&mut self, response: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
         debug_assert!(self.report_in_flight.is_some(), "a reply arrived although no report is in flight");
         let shards = self.report_in_flight.take().unwrap_or_default();
-        if let Ok(MetaReply::ReportAccepted { term, status, .. }) = &reply {
+        if let Ok(MetaResponse::ReportAccepted { term, status, .. }) = &response {
             let interval_ns = cluster_state.setup.interval_ns;
             self.cluster_log.on_status(cx.config.me.node, cx.now, interval_ns, *term, status);
         }
 
         let mut locked = cluster_state.locked();
-        if let Ok(MetaReply::Leaders(transfers)) = reply {
+        if let Ok(MetaResponse::Leaders(transfers)) = response {
             locked.preferred =
                 transfers.into_iter().map(|(shard, node)| (ShardId(shard), NodeId(node))).collect();
             return;
         }
 
-        if let Err(ControlError::Refused(why)) = &reply
-            && self.refusal.replace(why.clone()).as_ref() != Some(why)
+        if let Err(ControlError::Refused(why)) = &response
+            && self.rejection.replace(why.clone()).as_ref() != Some(why)
         {
             throttled!(
                 WARN,
@@ -339,7 +339,7 @@ impl Agent {
             );
         }
 
-        let Ok(MetaReply::ReportAccepted { term, registry, status, newer }) = reply else {
+        let Ok(MetaResponse::ReportAccepted { term, registry, status, newer }) = response else {
             // The report failed. Queue its news again, unless something newer has been posted meanwhile.
             for (shard, report) in shards {
                 locked.unreported.entry(shard).or_insert(report);
@@ -349,7 +349,7 @@ impl Agent {
         };
 
         let has_more = std::mem::replace(&mut locked.placement_term, term) != term || self.is_report_full;
-        self.refusal = None;
+        self.rejection = None;
         locked.status = Some((cx.now, *status));
         let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
         let newer = BTreeMap::from_iter(newer.map(|descriptor| (descriptor.shard, descriptor)));

@@ -14,7 +14,7 @@ use crate::expiry::RULES_KEY;
 use crate::key_text::escape;
 use crate::metrics::set;
 use crate::placement::{
-    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
+    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaRequest, MetaResponse,
     MetaShardError, PlacementDriver, PlacementError, Registry,
 };
 use crate::seam::BackgroundTask;
@@ -23,7 +23,7 @@ use crate::worker::context::Context;
 use crate::worker::routing::requests::UNTRACKED_REQUEST;
 use floe_os::throttled;
 use floe_raft::Nanos;
-use floe_shard::request::{Consistency, Query, Refusal, RequestId, Row};
+use floe_shard::request::{Consistency, Query, Rejection, RequestId, Row};
 use floe_shard::{
     Answer, Descriptor, KeyRange, LeaderRequest, MultiRaft, Route, ShardId, StateView, WriteBatch,
 };
@@ -69,11 +69,11 @@ impl DriverHost {
     }
 
     /// Evaluates a meta request. `None` means that it must be evaluated again shortly.
-    pub(crate) fn reply(
+    pub(crate) fn respond(
         &mut self,
         meta_request: &MetaRequest,
         cx: &mut Context,
-    ) -> Option<Result<MetaReply, PlacementError>> {
+    ) -> Option<Result<MetaResponse, PlacementError>> {
         let cluster_state = cx.config.cluster_state.as_ref()?;
         let multi = &mut *cx.multi;
         // A new leader must first apply an entry of its own term, or its state could lack committed changes.
@@ -104,7 +104,7 @@ impl DriverHost {
         }
         let (placement_driver, expiry) = self.0.as_mut()?;
         if let MetaRequest::Ttls | MetaRequest::SetTtl(..) = meta_request {
-            return expiry.reply(meta_request, placement_driver, cx).transpose();
+            return expiry.respond(meta_request, placement_driver, cx).transpose();
         }
 
         placement_driver.releases = cluster_state.releases();
@@ -116,8 +116,8 @@ impl DriverHost {
         }
 
         let mut draft = registry.clone();
-        let reply = placement_driver.answer(cx.now, meta_request, &mut draft);
-        let has_changed = reply.is_ok() && draft != registry;
+        let response = placement_driver.answer(cx.now, meta_request, &mut draft);
+        let has_changed = response.is_ok() && draft != registry;
         if has_changed && may_write {
             let mut condition = WriteBatch::new();
             condition.if_version(REGISTRY_KEY, version);
@@ -131,10 +131,10 @@ impl DriverHost {
 
         // A request that changed the draft is answered only once the change is committed. Reports need not wait.
         let is_report = matches!(meta_request, MetaRequest::Report(_) | MetaRequest::Load(_));
-        if (has_changed && !is_report) || reply == Ok(MetaReply::NotYet) {
+        if (has_changed && !is_report) || response == Ok(MetaResponse::NotYet) {
             return None;
         }
-        Some(reply)
+        Some(response)
     }
 }
 
@@ -161,13 +161,13 @@ fn record_versions(
     floor: u64,
     (registry, row_version): (Registry, u64),
     writer: Option<&mut MultiRaft>,
-) -> Result<Option<MetaReply>, PlacementError> {
+) -> Result<Option<MetaResponse>, PlacementError> {
     if row_version > floor {
-        return Ok(Some(MetaReply::Version(registry.version)));
+        return Ok(Some(MetaResponse::Version(registry.version)));
     }
     let Some(multi) = writer else { return Ok(None) };
     match raise_versions(now, multi, floor) {
-        Err(Answer::Refused(Refusal::BadCommand { reason })) => {
+        Err(Answer::Rejected(Rejection::BadCommand { reason })) => {
             return Err(PlacementError::VersionFloor(reason));
         }
         // The shard is busy or is changing its leader. The write would fail too, so both are retried later.

@@ -5,7 +5,7 @@ use super::driver_host::{read_rows, write};
 use crate::expiry::{Expiry, MARKS_PREFIX, RULES_KEY};
 use crate::metrics::{add, set};
 use crate::placement::ttl::{Rules, TtlError};
-use crate::placement::{MetaReply, MetaRequest, MetaShardError, PlacementDriver, PlacementError};
+use crate::placement::{MetaRequest, MetaResponse, MetaShardError, PlacementDriver, PlacementError};
 use crate::seam::BackgroundTask;
 use crate::worker::context::Context;
 use floe_raft::Nanos;
@@ -72,12 +72,12 @@ impl ExpiryHost {
     }
 
     /// Serves a request about the rules. `None` means that it must be evaluated again shortly.
-    pub fn reply(
+    pub fn respond(
         &mut self,
         request: &MetaRequest,
         driver: &PlacementDriver,
         cx: &mut Context,
-    ) -> Result<Option<MetaReply>, PlacementError> {
+    ) -> Result<Option<MetaResponse>, PlacementError> {
         let Some(may_write) = self.reload_rules(driver, cx) else { return Ok(None) };
         let rules = &self.expiry.rules;
         if let MetaRequest::SetTtl(seen_version, span, ttl_ns) = request {
@@ -86,7 +86,7 @@ impl ExpiryHost {
             }
             let next = rules.with(span, *ttl_ns)?;
             // Propose the change if the sender has seen the current version. When the request is evaluated again
-            // after the commit, it finds its change in effect and gets the rules as its reply.
+            // after the commit, it finds its change in effect and gets the rules as its response.
             if *seen_version == Some(rules.version) {
                 if may_write {
                     write_if_rules_unchanged(
@@ -98,11 +98,11 @@ impl ExpiryHost {
                 return Ok(None);
             }
             if seen_version.is_none() || next.all != rules.all {
-                return Ok(Some(MetaReply::Version(rules.version)));
+                return Ok(Some(MetaResponse::Version(rules.version)));
             }
         }
         let all = rules.all.iter().map(|rule| (rule.clone(), self.expiry.overdue_ns(cx.now, rule)));
-        Ok(Some(MetaReply::Ttls(all.collect(), rules.removed.clone())))
+        Ok(Some(MetaResponse::Ttls(all.collect(), rules.removed.clone())))
     }
 }
 

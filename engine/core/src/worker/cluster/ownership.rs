@@ -1,12 +1,12 @@
 //! A core's part in merges and recoveries, which change the owner of keys. It destroys superseded replicas,
 //! redirects callers to the new owner, and executes the orders of a recovery.
 
-use crate::op::Reply;
+use crate::op::Response;
 use crate::worker::context::Context;
 use crate::worker::routing::Router;
 use floe_os::throttled;
 use floe_shard::ownership::RecoveryOrder;
-use floe_shard::{CoreAddr, Refusal, ShardId};
+use floe_shard::{CoreAddr, Rejection, ShardId};
 
 use crate::placement::ClusterState;
 use crate::placement::recovery::Survey;
@@ -20,18 +20,20 @@ pub(crate) fn destroy_if_superseded(shard: ShardId, cx: &mut Context) {
     }
 }
 
-/// Updates the routing table from a refusal. If the shard has a successor, returns a reply that redirects the
+/// Updates the routing table from a rejection. If the shard has a successor, returns a response that redirects the
 /// caller there. If none is known although shards may have merged, it has the peers asked for newer ranges.
 pub(crate) fn successor_of(
     shard: ShardId,
-    refusal: &Refusal,
+    rejection: &Rejection,
     has_merges: bool,
     cx: &Context,
-) -> Option<Reply> {
+) -> Option<Response> {
     let table = &cx.config.cells.routing_table;
-    match refusal {
-        Refusal::WrongEpoch { descriptor } => table.learn([&**descriptor]),
-        Refusal::NotLeader { leader: None } | Refusal::NoSuchShard { .. } | Refusal::AskAnother { .. }
+    match rejection {
+        Rejection::WrongEpoch { descriptor } => table.learn([&**descriptor]),
+        Rejection::NotLeader { leader: None }
+        | Rejection::NoSuchShard { .. }
+        | Rejection::AskAnother { .. }
             if shard != ShardId::META => {}
         _ => return None,
     }
@@ -39,7 +41,7 @@ pub(crate) fn successor_of(
     if successor.is_none() && has_merges {
         table.request_refresh();
     }
-    successor.map(|descriptor| Reply::Refused(Refusal::WrongEpoch { descriptor }))
+    successor.map(|descriptor| Response::Rejected(Rejection::WrongEpoch { descriptor }))
 }
 
 /// Closes the connection if the peer is a lost node, and returns whether it did. Such a node may have passed the

@@ -74,7 +74,7 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, bootstrap: &Bootstrap, cx
     if_planted!(Bug::LostVoterCreated if !is_safe => is_safe = true);
     locked.missed.entry(descriptor.shard).and_modify(|missed| missed.is_refused = !is_safe);
     if !is_safe {
-        // Report the shard, because the reply contains the placement driver's descriptor if that is newer.
+        // Report the shard, because the response contains the placement driver's descriptor if that is newer.
         let report = ShardReport { descriptor: descriptor.encode().to_vec(), ..ShardReport::default() };
         locked.unreported.entry(descriptor.shard).or_insert(report);
     } else if cx.now >= since + 2 * cluster_state.setup.interval_ns {

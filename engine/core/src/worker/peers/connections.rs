@@ -13,7 +13,7 @@
 //! received nothing for a long time, but the data is waiting in its sockets and its connections are healthy.
 
 use floe_raft::Nanos;
-use floe_shard::{BusyReason, CoreAddr, NodeId, Refusal, ShardId};
+use floe_shard::{BusyReason, CoreAddr, NodeId, Rejection, ShardId};
 use std::collections::BTreeMap;
 
 /// Rows up to this size are limited only by their own send queue, so that small reads continue beside large writes.
@@ -108,19 +108,19 @@ impl Connections {
 
     /// Reserves space in a peer's send queue for a caller's request or response, because nobody would resend it if
     /// its frame were dropped. The last quarter of the queue is kept for Raft and for short messages such as
-    /// refusals.
+    /// rejections.
     pub(crate) fn reserve(
         &mut self,
         peer: CoreAddr,
         bytes: usize,
         queue_bytes_max: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if bytes == 0 {
             return Ok(());
         }
         let Some(connection) = self.up.get_mut(&peer) else { return Ok(()) };
         if connection.queued_bytes + connection.reserved_bytes + bytes > queue_bytes_max / 4 * 3 {
-            return Err(Refusal::Busy(BusyReason::Transport));
+            return Err(Rejection::Busy(BusyReason::Transport));
         }
         connection.reserved_bytes += bytes;
         Ok(())
@@ -133,11 +133,11 @@ impl Connections {
         peer: CoreAddr,
         bytes: usize,
         queue_bytes_max: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let total_bytes = || self.up.keys().map(|&other| self.backlog_bytes(other)).sum::<usize>();
         let is_short = bytes <= SHORT_ROWS_BYTES_MAX || self.backlog_bytes(peer) <= SHORT_QUEUE_BYTES_MAX;
         if !is_short && total_bytes() >= self.queued_bytes_max {
-            return Err(Refusal::Busy(BusyReason::Transport));
+            return Err(Rejection::Busy(BusyReason::Transport));
         }
         self.reserve(peer, bytes, queue_bytes_max)
     }

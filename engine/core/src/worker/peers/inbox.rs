@@ -3,7 +3,7 @@
 use crate::metrics::add;
 use crate::op::{Envelope, MetaResult, Op, OpClass};
 use crate::protocol::codec::{self, Batch, BatchPart};
-use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use crate::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse};
 use crate::worker::cluster::agent::Agent;
 use crate::worker::context::Context;
 use crate::worker::replicas::sink::EncodingSink;
@@ -58,11 +58,11 @@ impl Inbox<'_> {
     fn on_envelope(&mut self, from: CoreAddr, envelope: Envelope, cx: &mut Context) {
         match envelope {
             Envelope::Request { id, remaining_ns, op } => self.admit(from, id, remaining_ns, op, cx),
-            Envelope::Response { id, class: OpClass::Shard, reply } => {
-                self.router.on_answer(RequestId(id), reply, Some(from), cx)
+            Envelope::Response { id, class: OpClass::Shard, response } => {
+                self.router.on_answer(RequestId(id), response, Some(from), cx)
             }
-            Envelope::Response { id, class, reply } => {
-                self.router.on_reply(RequestId(id), from, class, reply, cx)
+            Envelope::Response { id, class, response } => {
+                self.router.on_control_response(RequestId(id), from, class, response, cx)
             }
         }
     }
@@ -76,14 +76,14 @@ impl Inbox<'_> {
     pub(crate) fn on_control(&mut self, from: CoreAddr, message: ControlMessage, cx: &mut Context) {
         match message {
             ControlMessage::Request { id, remaining_ns, request } => {
-                let reply = match request {
+                let response = match request {
                     ControlRequest::Meta(request) => {
                         return self.admit(from, id, remaining_ns, Op::Meta(Arc::new(request)), cx);
                     }
-                    ControlRequest::Bootstrap => Ok(self.bootstrap.reply()),
+                    ControlRequest::Bootstrap => Ok(self.bootstrap.respond()),
                     ControlRequest::Ranges(after) => match cx.config.cells.routing_table.since(after) {
                         news if news.is_empty() => return,
-                        news => Ok(ControlReply::Ranges(after + news.len() as u64, news)),
+                        news => Ok(ControlResponse::Ranges(after + news.len() as u64, news)),
                     },
                     // Only clients send these, and the gateway serves them.
                     ControlRequest::Notice
@@ -101,27 +101,31 @@ impl Inbox<'_> {
                     | ControlRequest::Losses(_)
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
                 };
-                cx.outbox.send_control(from, ControlMessage::Reply(id, reply));
+                cx.outbox.send_control(from, ControlMessage::Response(id, response));
             }
-            ControlMessage::Reply(id, reply) => match reply {
-                Ok(ControlReply::Meta(reply)) => {
-                    self.router.on_reply(RequestId(id), from, OpClass::Meta, MetaResult::Ok(reply).into(), cx)
-                }
-                Err(error) => self.router.on_reply(
+            ControlMessage::Response(id, response) => match response {
+                Ok(ControlResponse::Meta(response)) => self.router.on_control_response(
+                    RequestId(id),
+                    from,
+                    OpClass::Meta,
+                    MetaResult::Ok(response).into(),
+                    cx,
+                ),
+                Err(error) => self.router.on_control_response(
                     RequestId(id),
                     from,
                     OpClass::Meta,
                     MetaResult::Err(error).into(),
                     cx,
                 ),
-                Ok(ControlReply::Bootstrap(stage, digest)) => {
+                Ok(ControlResponse::Bootstrap(stage, digest)) => {
                     self.bootstrap.record_stage(from.node, stage, digest)
                 }
-                Ok(ControlReply::Ranges(position, descriptors)) => {
+                Ok(ControlResponse::Ranges(position, descriptors)) => {
                     self.agent.ranges.record_received(from.node, position);
                     cx.config.cells.routing_table.learn_encoded(&descriptors);
                 }
-                // No core sends the requests for the remaining replies.
+                // No core sends the requests for the remaining responses.
                 Ok(_) => {}
             },
             ControlMessage::Transactions(messages) => {

@@ -5,7 +5,7 @@
 //! others.
 
 use super::connections::Connections;
-use crate::op::{Envelope, OpClass, Reply};
+use crate::op::{Envelope, OpClass, Response};
 use crate::protocol::codec;
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::{ControlMessage, ControlRequest};
@@ -137,16 +137,15 @@ impl PeerOutbox {
         self.queue_for(peer).controls.push(message);
     }
 
-    /// Sends a request without an id. The sender repeats it as needed, and recognizes the reply by its kind.
+    /// Sends a request without an id. The sender repeats it as needed, and recognizes the response by its kind.
     pub(crate) fn poll(&mut self, peer: CoreAddr, request: ControlRequest) {
         self.send_control(peer, ControlMessage::Request { id: 0, remaining_ns: 0, request });
     }
 
-    /// Sends an op or a reply.
+    /// Sends an op or a response.
     pub(crate) fn send_envelope(&mut self, peer: CoreAddr, envelope: Envelope) {
         let queue = self.queue_for(peer);
-        queue.reports_outcome |=
-            matches!(&envelope, Envelope::Response { reply, .. } if !matches!(reply, Reply::Refused(_)));
+        queue.reports_outcome |= matches!(&envelope, Envelope::Response { response, .. } if !matches!(response, Response::Rejected(_)));
         if envelope.class() == OpClass::Shard {
             queue.encoder.push_envelope(&envelope);
         } else {

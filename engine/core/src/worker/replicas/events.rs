@@ -3,14 +3,14 @@
 use super::snapshots::Snapshots;
 use super::transactions;
 use crate::metrics::add;
-use crate::op::Reply;
+use crate::op::Response;
 use crate::seam::BackgroundTask;
 use crate::worker::context::Context;
 use crate::worker::routing::Router;
 use crate::worker::shard_log;
 use crate::worker::startup::bootstrap::Bootstrap;
 use floe_os::throttled;
-use floe_shard::{Event, RefusedMessage};
+use floe_shard::{Event, RejectedMessage};
 
 /// Dispatches the events of a turn whose views have been published, and whose split events have been taken out.
 pub(crate) fn dispatch(
@@ -25,7 +25,9 @@ pub(crate) fn dispatch(
     let mut recoveries = Vec::new();
     for event in events {
         match event {
-            Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
+            Event::Response(id, response) => {
+                router.on_answer(id, Response::Leader(response.into()), None, cx)
+            }
             Event::Resumed(id, resumed) => {
                 let Some(shard) = router.requests().get(id).map(|pending| pending.op.shard()) else {
                     continue;
@@ -51,7 +53,7 @@ pub(crate) fn dispatch(
                 Ok(()) => add(&cx.config.metrics.replicas_checked, 1),
                 Err(rows) => cx.multi.free(Vec::from_iter(rows)),
             },
-            Event::Refused(RefusedMessage { peer, shard, from, why }) => throttled!(
+            Event::Rejected(RejectedMessage { peer, shard, from, why }) => throttled!(
                 WARN, "rejected an invalid message; the peer may be faulty",
                 node, shard = shard.0, peer = peer.node.0, replica = from.get(), reason = %why
             ),

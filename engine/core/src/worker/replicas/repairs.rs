@@ -2,11 +2,11 @@
 //! happens, and routes reads to healthy replicas.
 
 use crate::metrics::{add, set};
-use crate::op::{Op, Reply};
+use crate::op::{Op, Response};
 use crate::protocol::control::ControlMessage;
 use crate::worker::context::Context;
 use floe_os::throttled;
-use floe_shard::{Refusal, RepairEvent};
+use floe_shard::{Rejection, RepairEvent};
 
 /// The number of corruption reports that a core keeps for its metrics.
 const FINDINGS_MAX: usize = 16;
@@ -50,11 +50,11 @@ pub(crate) fn tick_repairs(cx: &mut Context) {
     set(&metrics.replicas_with_io_errors, cx.multi.replicas_with_io_errors() as u64);
 }
 
-/// If a local read has failed because of corruption or an I/O error, returns the refusal that sends it to a healthy
+/// If a local read has failed because of corruption or an I/O error, returns the rejection that sends it to a healthy
 /// replica.
 #[inline]
-pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
-    if !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {
+pub(crate) fn redirect_failed_read(op: &Op, answer: &Response, cx: &Context) -> Option<Response> {
+    if !matches!(answer, Response::Rejected(Rejection::Unavailable { .. })) {
         return None;
     }
     let shard = op.shard();
@@ -64,7 +64,7 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
     }
     let defers = cx.multi.defers_to_others(shard);
     let Some(view) = op.view() else {
-        return defers.then_some(Reply::Refused(Refusal::AskAnother { shard }));
+        return defers.then_some(Response::Rejected(Rejection::AskAnother { shard }));
     };
     let has_io_errors = defers && !cx.multi.is_corrupt(shard);
     let is_view_corrupt = views.get(cx.now, view)?.view.is_corrupt();
@@ -72,5 +72,5 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
         return None;
     }
     views.let_go(view);
-    Some(Reply::Refused(Refusal::ViewGone))
+    Some(Response::Rejected(Rejection::ViewGone))
 }

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use floe_os::throttled;
 use floe_raft::ReplicaId;
-use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
+use floe_shard::output::{SnapshotRead, SnapshotRemove, SnapshotSave};
 use floe_shard::state_machine::Job;
 use floe_shard::{MultiRaft, ShardId};
 use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskError, DiskPath, DiskResult, OpId, OpOwner};
@@ -71,10 +71,10 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// Starts to save a snapshot.
-    pub fn save(&mut self, save: DumpSave, multi: &MultiRaft, calls: &mut DiskCalls) {
+    pub fn save(&mut self, save: SnapshotSave, multi: &MultiRaft, calls: &mut DiskCalls) {
         let is_wal_candidate = multi.is_wal_candidate(&save);
         let is_small = multi.is_small_save(&save);
-        let DumpSave { shard, replica, generation, data, is_long } = save;
+        let SnapshotSave { shard, replica, generation, data, is_long } = save;
         let path = snapshot_path(shard, replica, generation);
         let (step, call) = if is_wal_candidate {
             (SnapshotStep::Serialize { is_small }, DiskCall::Serialize { path, data, is_small })
@@ -85,15 +85,15 @@ impl Snapshots {
     }
 
     /// Starts to read part of a snapshot.
-    pub fn read(&mut self, read: DumpRead, calls: &mut DiskCalls) {
-        let DumpRead { token, shard, replica, generation, offset, len } = read;
+    pub fn read(&mut self, read: SnapshotRead, calls: &mut DiskCalls) {
+        let SnapshotRead { token, shard, replica, generation, offset, len } = read;
         let path = snapshot_path(shard, replica, generation);
         let len = len as usize;
         self.issue(SnapshotOp::Read { token, len }, DiskCall::Read { path, offset, len }, calls);
     }
 
     /// Starts to remove a snapshot. Nothing waits for the result.
-    pub fn remove(&mut self, remove: DumpRemove, calls: &mut DiskCalls) {
+    pub fn remove(&mut self, remove: SnapshotRemove, calls: &mut DiskCalls) {
         let path = snapshot_path(remove.shard, remove.replica, remove.generation);
         self.issue(SnapshotOp::Remove, DiskCall::Remove { path }, calls);
     }
@@ -143,7 +143,7 @@ impl Snapshots {
             SnapshotOp::SyncDirectory(files) => {
                 for SavedFile { shard, replica, generation, len } in files {
                     match &result {
-                        Ok(_) => multi.dump_saved(shard, replica, generation, Ok(len)),
+                        Ok(_) => multi.snapshot_saved(shard, replica, generation, Ok(len)),
                         Err(error) => report_failure(shard, replica, generation, error, multi),
                     }
                 }
@@ -151,7 +151,7 @@ impl Snapshots {
                     self.sync_directory(files, calls);
                 }
             }
-            SnapshotOp::Read { token, len } => multi.dump_read(token, read_bytes(result, len)),
+            SnapshotOp::Read { token, len } => multi.snapshot_read(token, read_bytes(result, len)),
             SnapshotOp::Job { token } => {
                 let done = match result {
                     Ok(DiskDone::Ran(done)) => Ok(done),
@@ -196,7 +196,7 @@ fn report_failure(
     multi: &mut MultiRaft,
 ) {
     throttled!(WARN, "cannot save a snapshot; will retry", shard = shard.0, generation, %error);
-    multi.dump_saved(shard, replica, generation, Err(error.to_string()));
+    multi.snapshot_saved(shard, replica, generation, Err(error.to_string()));
 }
 
 fn read_bytes(result: DiskResult, len: usize) -> Result<Bytes, String> {

@@ -3,7 +3,7 @@
 //! command, are as safe to repeat.
 
 use crate::metrics::set;
-use crate::op::{HeldView, Outcome, Reply};
+use crate::op::{HeldView, Outcome, Response};
 use crate::protocol::control::{ContendedKey, LockedKey};
 use crate::seam::BackgroundTask;
 use crate::worker::context::Context;
@@ -25,7 +25,7 @@ const FORWARDED_MARGIN_NS: Nanos = 100 * MS;
 const ALWAYS_EXAMINED_MAX: usize = 256;
 const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 
-/// Holds a shard's state for a snapshot, in memory or as a backup's checkpoint, and returns the reply that names
+/// Holds a shard's state for a snapshot, in memory or as a backup's checkpoint, and returns the response that names
 /// it.
 pub(crate) fn hold_view(shard: ShardId, resumed: PauseView, cx: &mut Context) -> Outcome {
     let views = &cx.config.cells.views;
@@ -35,22 +35,22 @@ pub(crate) fn hold_view(shard: ShardId, resumed: PauseView, cx: &mut Context) ->
         None => {
             let footprint = cx.multi.footprint(shard).unwrap_or_default();
             let number = views.hold_for_snapshot(cx.now, snapshot, shard, state, footprint);
-            number.ok_or(Reply::busy(BusyReason::Views))?
+            number.ok_or(Response::busy(BusyReason::Views))?
         }
         Some(_) if cx.config.disk.fill() > Fill::Sufficient => {
-            return Err(Reply::busy(BusyReason::DiskFull));
+            return Err(Response::busy(BusyReason::DiskFull));
         }
         Some(checkpoint) => {
             let number = views.new_number();
             views
                 .checkpoints
                 .begin(cx.now, snapshot, number)
-                .map_err(|error| Reply::bad_command(error.to_string()))?;
+                .map_err(|error| Response::bad_command(error.to_string()))?;
             cx.effects.tasks.push(BackgroundTask::SaveCheckpoint(snapshot, number, Box::new(checkpoint)));
             number
         }
     };
-    Ok(Reply::View(HeldView { shard: shard.0, span, index, node: views.node().0, number }.into()))
+    Ok(Response::View(HeldView { shard: shard.0, span, index, node: views.node().0, number }.into()))
 }
 
 /// Ends the lock waits that are about to time out, drops unused checkpoints, and publishes the lock metrics. Called
@@ -67,7 +67,7 @@ pub(crate) fn tick_transactions(router: &Router, cx: &mut Context) {
     };
     let is_deadline_near = router.requests().earliest() <= cx.now + FORWARDED_MARGIN_NS;
     if is_deadline_near || multi.blocked_requests() <= len_limit(ALWAYS_EXAMINED_MAX) {
-        multi.refuse_blocked(|id| router.requests().get(id).is_none_or(is_late));
+        multi.reject_blocked(|id| router.requests().get(id).is_none_or(is_late));
     }
 
     for (number, state) in

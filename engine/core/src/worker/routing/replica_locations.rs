@@ -2,8 +2,8 @@
 //! also passed on to remote clients, so that they can go to those nodes directly.
 
 use crate::metrics::CoreMetrics;
-use crate::op::Reply;
-use floe_shard::{NodeId, Refusal, ShardId};
+use crate::op::Response;
+use floe_shard::{NodeId, Rejection, ShardId};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -15,11 +15,11 @@ impl ReplicaLocations {
     }
 
     /// Updates the cache from a peer's response.
-    pub(crate) fn record(&mut self, shard: ShardId, from: NodeId, answer: &Reply, metrics: &CoreMetrics) {
+    pub(crate) fn record(&mut self, shard: ShardId, from: NodeId, answer: &Response, metrics: &CoreMetrics) {
         let found = match answer {
             // A node that knows no leader is forgotten, because it may be cut off from the nodes that do.
-            Reply::Refused(Refusal::NotLeader { leader }) => *leader,
-            Reply::Refused(Refusal::NoSuchShard { .. }) => None,
+            Response::Rejected(Rejection::NotLeader { leader }) => *leader,
+            Response::Rejected(Rejection::NoSuchShard { .. }) => None,
             _ => Some(from),
         };
         if found != self.get(shard) {

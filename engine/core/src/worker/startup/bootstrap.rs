@@ -44,7 +44,7 @@ use super::settle::Settling;
 use crate::boot_record::{BootRecord, BootstrapStage, Founding};
 use crate::initial_ids::{InitialIds, combine_proposals, proposed_cores};
 use crate::protocol::codec::checksum;
-use crate::protocol::control::{ControlReply, ControlRequest, Notice};
+use crate::protocol::control::{ControlRequest, ControlResponse, Notice};
 use crate::seam::{CoreMessage, Failure};
 use crate::worker::WorkerConfig;
 use crate::worker::context::Context;
@@ -128,9 +128,9 @@ impl Bootstrap {
     }
 
     /// This node's response to a poll.
-    pub(crate) fn reply(&self) -> ControlReply {
+    pub(crate) fn respond(&self) -> ControlResponse {
         let Progress { stage, id_cores } = self.progress();
-        ControlReply::Bootstrap(stage, Some(digest(&self.record.founding, id_cores)))
+        ControlResponse::Bootstrap(stage, Some(digest(&self.record.founding, id_cores)))
     }
 
     /// The stage that follows from what the others have reported, if any.
@@ -429,7 +429,7 @@ mod tests {
 
     /// Has one founder poll another, and save its next stage.
     fn poll(founders: &mut [Bootstrap], from: usize, to: usize) {
-        let ControlReply::Bootstrap(stage, digest) = founders[to].reply() else { unreachable!() };
+        let ControlResponse::Bootstrap(stage, digest) = founders[to].respond() else { unreachable!() };
         // The two are connected, so the polled node has forgotten any earlier process of the other one.
         founders[to].peer_down(CoreAddr { node: NodeId(from as u64 + 1), core: 0 });
         let founder = &mut founders[from];

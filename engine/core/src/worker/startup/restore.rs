@@ -17,7 +17,7 @@ use crate::worker::replicas::snapshots::snapshot_path;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos};
 use floe_shard::ShardState;
-use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
+use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_snapshot_with};
 use floe_wal::{Record, Wal, WalConfig, WalSettings};
 use std::sync::Arc;
 
@@ -147,7 +147,7 @@ fn restore_state(
 ) -> Result<Results, RestoreError> {
     let lost = |why: String| RestoreError::Lost(format!("{path}: {why}"));
     let (head, mut results, body) =
-        open_dump_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
+        open_snapshot_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
 
     // After a crash, the log may continue from the state machine's files, which are then newer than their snapshot.
     let matches_log =

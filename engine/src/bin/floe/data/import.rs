@@ -38,8 +38,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use lanes::Lanes;
 use loader::Loader;
 use parser::{Head, LayoutOptions, RowParser, excerpt};
-use progress_file::{Checkpoint, EarlierImport, ProgressFile};
-use resume::skip_to_checkpoint;
+use progress_file::{EarlierImport, ProgressFile, ResumePoint};
+use resume::skip_to_resume_point;
 use serde_json::json;
 use source::Source;
 use std::io::{BufRead, Cursor};
@@ -166,19 +166,19 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let done = loader.write_all(&mut records, &parser);
     loader.bar.finish_and_clear();
     report(&args.file, &loader, begun.elapsed());
-    if loader.checkpoint.rows + loader.checkpoint.bad <= 1
+    if loader.resume_point.rows + loader.resume_point.bad <= 1
         && let Some(hint) = hint
     {
         eprintln!("  the whole document was treated as one row; {hint}");
     }
     if let Err(reason) = done {
-        if loader.checkpoint.end.offset == 0 {
+        if loader.resume_point.end.offset == 0 {
             // There is nothing to resume, and saved progress would reject the next attempt if its options differ.
             loader.progress_file.as_ref().map_or(Ok(()), ProgressFile::remove)?;
             return Err(Failure::Error(reason));
         }
         loader.save();
-        let lines = loader.checkpoint.end.lines;
+        let lines = loader.resume_point.end.lines;
         return Err(Failure::Error(match loader.progress_file {
             Some(_) => format!("{reason}\n  the same command resumes after line {lines}"),
             None => {
@@ -190,7 +190,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
 
     loader.progress_file.as_ref().map_or(Ok(()), ProgressFile::remove)?;
-    match loader.checkpoint.bad {
+    match loader.resume_point.bad {
         0 => Ok(()),
         1 => Err(Failure::Negative(format!("1 row of {name} was not imported: fix it and import it again"))),
         bad => Err(Failure::Negative(format!(
@@ -310,13 +310,13 @@ fn resume(
     let reason = match progress_file.load()? {
         EarlierImport::Nothing => return Ok(true),
         EarlierImport::NotResumable(reason) => reason,
-        EarlierImport::Interrupted(checkpoint) => {
-            match skip_to_checkpoint(client, records, parser, &checkpoint, loader)? {
+        EarlierImport::Interrupted(resume_point) => {
+            match skip_to_resume_point(client, records, parser, &resume_point, loader)? {
                 Ok(()) => {
-                    loader.checkpoint = checkpoint;
+                    loader.resume_point = resume_point;
                     eprintln!(
                         "resuming after line {} of {name}, where an earlier import was interrupted",
-                        checkpoint.end.lines
+                        resume_point.end.lines
                     );
                     return Ok(true);
                 }
@@ -331,7 +331,7 @@ fn resume(
 }
 
 fn report(file: &Path, loader: &Loader, took: Duration) {
-    let Checkpoint { end, rows, bad } = loader.checkpoint;
+    let ResumePoint { end, rows, bad } = loader.resume_point;
     let seconds = took.as_secs_f64();
     // Show the last key, because spreadsheets often end with a totals line that looks like a row.
     let last = match &loader.last_key[..] {

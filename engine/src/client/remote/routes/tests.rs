@@ -4,9 +4,9 @@ use super::*;
 use crate::client::remote::Remote;
 use crate::client::remote::call::PlainCall;
 use crate::mailbox::Rerouter;
-use crate::transport::{DialError, RefusalCode};
+use crate::transport::{DialError, RejectionCode};
 use floe_core::op::Op;
-use floe_core::op::Reply;
+use floe_core::op::Response;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::slot::Slot;
 use floe_shard::request::Consistency;
@@ -81,34 +81,34 @@ fn unanswered_write_is_resent_to_another_node_after_farewell() {
 fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     let mut table = RequestTable::default();
     table.links.add_endpoint("1".into());
-    let full = || LinkError::Dial(DialError::Refused(RefusalCode::ManyClients, "too many clients".into()));
+    let full = || LinkError::Dial(DialError::Refused(RejectionCode::ManyClients, "too many clients".into()));
     assert!(table.down(0, full()).is_empty());
     table.start(boxed_op(WRITE), 100 * SEC);
     let CallResult::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
-    assert_eq!(*answer, Reply::Refused(Refusal::Unavailable { reason: full().to_string() }));
+    assert_eq!(*answer, Response::Rejected(Rejection::Unavailable { reason: full().to_string() }));
 }
 
 #[test]
 fn rejection_by_a_stopping_node_stays_retryable() {
     let mut table = table_with_sent(boxed_op(WRITE));
     let id = table.requests.ids_of(|_| true)[0];
-    let stopped = Reply::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() });
+    let stopped = Response::Rejected(Rejection::Unavailable { reason: NODE_STOPPED.into() });
     assert!(table.on_answer(0, id, stopped).is_none());
-    let retryable = Refusal::Unavailable { reason: "the node has shut down".into() };
-    assert_eq!(table.requests.get(id).unwrap().refusal, Some(retryable.into()));
+    let retryable = Rejection::Unavailable { reason: "the node has shut down".into() };
+    assert_eq!(table.requests.get(id).unwrap().rejection, Some(retryable.into()));
 }
 
 /// Delivers a plain response to the table's only request on connection `link_id`, and returns the calls that it
 /// completes.
-fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainAnswer) -> Vec<CallResult> {
+fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainResponse) -> Vec<CallResult> {
     let id = table.requests.ids_of(|_| true)[0];
     table.on_answers(link_id, vec![ClientMessage::Answer { id, answer }])
 }
 
 #[test]
 fn plain_response_must_match_the_request_and_its_connection() {
-    let written = PlainAnswer::Written { version: 1 };
-    let value = PlainAnswer::Value(None);
+    let written = PlainResponse::Written { version: 1 };
+    let value = PlainResponse::Value(None);
     for (request, matching, other) in [(GET, &value, &written), (WRITE, &written, &value)] {
         let mut table = table_with_sent(plain(request));
         assert!(deliver_response(&mut table, 1, matching.clone()).is_empty());
@@ -120,7 +120,7 @@ fn plain_response_must_match_the_request_and_its_connection() {
         else {
             panic!("{other:?} was accepted as the response to {request:?}")
         };
-        assert_eq!(**answer == Reply::Unknown(UnknownReason::BadAnswer), request == WRITE);
+        assert_eq!(**answer == Response::Unknown(UnknownReason::BadAnswer), request == WRITE);
     }
 }
 
@@ -128,8 +128,9 @@ fn plain_response_must_match_the_request_and_its_connection() {
 fn misrouted_plain_call_is_returned_with_its_request_and_deadline() {
     let mut table = table_with_sent(plain(WRITE));
     let id = table.requests.ids_of(|_| true)[0];
-    let refusal = Refusal::NoSuchShard { shard: ShardId(1) };
-    let Some(CallResult::Misrouted(.., misrouted)) = table.on_answer(0, id, Reply::Refused(refusal)) else {
+    let rejection = Rejection::NoSuchShard { shard: ShardId(1) };
+    let Some(CallResult::Misrouted(.., misrouted)) = table.on_answer(0, id, Response::Rejected(rejection))
+    else {
         panic!("the call was not handed back for rerouting")
     };
     assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()).into(), Nanos::MAX));
@@ -173,7 +174,9 @@ fn stale_read_prefers_a_near_replica_and_falls_back_to_the_leader() {
     assert_eq!(states(&table)[1..], [SendState::Queued(0), SendState::Queued(1)]);
     table.take_requests(1, 0);
     assert!(
-        table.on_answer(1, table.on_link(1)[0], Reply::Refused(Refusal::TooStale { age: None })).is_none()
+        table
+            .on_answer(1, table.on_link(1)[0], Response::Rejected(Rejection::TooStale { age: None }))
+            .is_none()
     );
     table.tick(102 * SEC);
     assert_eq!(states(&table)[2], SendState::Queued(0));
@@ -198,17 +201,18 @@ fn transaction_get_is_a_short_row() {
 
 #[test]
 fn response_without_a_lock_completes_only_a_transaction_get() {
-    for (call, expected) in
-        [(transaction_get(), Reply::unlocked_row("k".into(), None, 7)), (boxed_op(WRITE), Reply::MISMATCHED)]
-    {
+    for (call, expected) in [
+        (transaction_get(), Response::unlocked_row("k".into(), None, 7)),
+        (boxed_op(WRITE), Response::MISMATCHED),
+    ] {
         let mut table = table_with_sent(call);
         let id = table.requests.ids_of(|_| true)[0];
-        let answer = || vec![ClientMessage::UnlockedAnswer { id, row: None, age_ns: 7 }];
+        let answer = || vec![ClientMessage::UnlockedResponse { id, row: None, age_ns: 7 }];
         assert!(table.on_answers(1, answer()).is_empty(), "it was not sent on that connection");
-        let CallResult::Answer(_, reply) = table.on_answers(0, answer()).remove(0) else {
+        let CallResult::Answer(_, response) = table.on_answers(0, answer()).remove(0) else {
             panic!("no answer")
         };
-        assert_eq!(*reply, expected);
+        assert_eq!(*response, expected);
     }
 }
 

@@ -42,7 +42,7 @@ fn in_flight_append_invalidates_scan_of_its_prefix() {
     let command = commit(Part { checks: vec![scanned], ..put_part("a", 1) });
     assert_eq!(
         leader.send(LeaderRequest::Propose(ticket(1), command)),
-        Some(LeaderReply::Broken { read: Some(0) })
+        Some(LeaderResponse::Broken { read: Some(0) })
     );
 }
 
@@ -96,5 +96,5 @@ fn version_6_append_neither_waits_for_consumer_nor_invalidates_its_scan() {
 #[test]
 fn prepare_with_append_is_rejected() {
     let answer = Leader::new().call(prepare(1, append_part("q")));
-    assert_matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. })));
+    assert_matches!(answer, Some(Answer::Rejected(Rejection::BadCommand { .. })));
 }

@@ -30,11 +30,13 @@ fn long_pause_causes_no_extra_wakeups() {
 #[test]
 fn raise_versions_never_lowers_them_and_rejects_overflow() {
     let mut leader = Leader::new();
-    for (floor, reply) in [(1000, None), (1000, Some(LeaderReply::Done)), (10, Some(LeaderReply::Done))] {
+    for (floor, response) in
+        [(1000, None), (1000, Some(LeaderResponse::Done)), (10, Some(LeaderResponse::Done))]
+    {
         leader.request_leader(LeaderRequest::RaiseVersions(floor));
-        assert_eq!(leader.replies.pop(), reply);
+        assert_eq!(leader.responses.pop(), response);
     }
     let refused = leader.request_leader(LeaderRequest::RaiseVersions(u64::MAX));
-    assert_matches!(refused, Some(Answer::Refused(Refusal::BadCommand { .. })));
+    assert_matches!(refused, Some(Answer::Rejected(Rejection::BadCommand { .. })));
     assert_eq!(leader.call(put("a", "")), Some(Answer::Written { version: 1001 }));
 }

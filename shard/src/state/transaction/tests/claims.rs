@@ -14,12 +14,12 @@ fn all() -> Span {
 
 impl Leader {
     /// Sends a request with a new id. Returns its reply if that is immediate.
-    pub(super) fn send(&mut self, request: LeaderRequest) -> Option<LeaderReply> {
+    pub(super) fn send(&mut self, request: LeaderRequest) -> Option<LeaderResponse> {
         self.requests += 1;
         let route = Route { shard: SHARD, range_epoch: 1 };
         self.multi.submit_to_leader(self.now, RequestId(self.requests), route, request).unwrap();
         self.run_for(0);
-        self.replies.pop()
+        self.responses.pop()
     }
 
     /// Reads the first row of a span, for update if a ticket number is given. Returns `None` if the read has to wait.
@@ -27,8 +27,8 @@ impl Leader {
         let reader = Some(self.requests.into());
         let spans = vec![(span, Access::Write)];
         let reads = Reads { reader, ticket: number.map(ticket), spans, limit: 1, ..Reads::default() };
-        self.send(LeaderRequest::ReadMany(reads.into())).map(|reply| match reply {
-            LeaderReply::Pages(pages) => pages,
+        self.send(LeaderRequest::ReadMany(reads.into())).map(|response| match response {
+            LeaderResponse::Pages(pages) => pages,
             other => panic!("{other:?}"),
         })
     }
@@ -50,7 +50,7 @@ fn queue_consumers_wait_for_lower_tickets_while_producers_proceed() {
     leader.send(LeaderRequest::Leave(ticket(3)));
     let delete = encode(WriteBatch::new().delete("a"), 1).unwrap();
     let next = leader.send(LeaderRequest::Propose(ticket(5), delete));
-    assert_matches!(&next, Some(LeaderReply::Pages(found)) if found.pages[0].rows[0].0 == "b".into());
+    assert_matches!(&next, Some(LeaderResponse::Pages(found)) if found.pages[0].rows[0].0 == "b".into());
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn queued_claims_of_dead_client_expire_together() {
     }
     let waiting = leader.submit(put("a", ""));
     leader.run_for(SECOND * 9 / 10);
-    assert_eq!((leader.answer(waiting), &leader.replies), (None, &vec![LeaderReply::Resend; 48]));
+    assert_eq!((leader.answer(waiting), &leader.responses), (None, &vec![LeaderResponse::Resend; 48]));
     leader.run_for(SECOND * 3 / 10);
     assert!(is_written(leader.answer(waiting)));
 }
@@ -104,7 +104,7 @@ fn leader_validated_range_has_version_4_and_conflicts_with_in_flight_put() {
         }
         assert_eq!(
             leader.send(LeaderRequest::Propose(ticket(1), command)),
-            meets_put.then_some(LeaderReply::Broken { read: Some(0) })
+            meets_put.then_some(LeaderResponse::Broken { read: Some(0) })
         );
         assert_eq!(leader.value("a").is_none(), meets_put);
     }
@@ -127,13 +127,16 @@ fn call_over_memory_budget_keeps_its_claims_and_optimistic_lock() {
         let spans =
             (0..250).map(|at| (Span::Key(key(250 * page + at).as_str().into()), Access::Write)).collect();
         let reads = Reads { reader: Some(1), ticket: Some(ticket(1)), spans, ..Reads::default() };
-        let Some(LeaderReply::Pages(found)) = leader.send(LeaderRequest::ReadMany(reads.into())) else {
+        let Some(LeaderResponse::Pages(found)) = leader.send(LeaderRequest::ReadMany(reads.into())) else {
             panic!("the reply has no pages")
         };
         found.pages[0].lock
     }));
     assert!(leader.multi.lock_stats().optimistic_bytes <= 64 << 20);
-    assert_eq!(leader.send(LeaderRequest::Validate { reader: 1, lock: locks[0] }), Some(LeaderReply::Done));
+    assert_eq!(
+        leader.send(LeaderRequest::Validate { reader: 1, lock: locks[0] }),
+        Some(LeaderResponse::Done)
+    );
     assert!(leader.read(Some(2), Span::Key(key(0).as_str().into())).is_none());
     assert!(is_written(leader.call(put("z", ""))));
 }
@@ -164,11 +167,11 @@ fn call_with_many_claims_blocks_only_the_claimed_keys() {
 fn optimistic_lock_expires_only_after_40_seconds_without_renewal() {
     let mut leader = Leader::new();
     let lock = leader.read(None, all()).unwrap().pages[0].lock;
-    for (seconds, reply) in
-        [(39, LeaderReply::Done), (39, LeaderReply::Done), (41, LeaderReply::Broken { read: None })]
+    for (seconds, response) in
+        [(39, LeaderResponse::Done), (39, LeaderResponse::Done), (41, LeaderResponse::Broken { read: None })]
     {
         leader.run_for(seconds * SECOND);
-        assert_eq!(leader.send(LeaderRequest::Validate { reader: 0, lock }), Some(reply));
+        assert_eq!(leader.send(LeaderRequest::Validate { reader: 0, lock }), Some(response));
     }
 }
 
@@ -178,16 +181,16 @@ fn claim_reply_names_the_outdated_read() {
     leader.call(put("c", ""));
     let reads = Vec::from(["a", "b", "c", "d"].map(|key| Check::Absent(key.into())));
     let claim = LeaderRequest::Claim(Claim { ticket: ticket(5), spans: Vec::new(), reads });
-    assert_eq!(leader.send(claim.clone()), Some(LeaderReply::Broken { read: Some(2) }));
+    assert_eq!(leader.send(claim.clone()), Some(LeaderResponse::Broken { read: Some(2) }));
 
     leader.read(Some(3), Span::Key("b".into()));
-    assert_eq!(leader.send(claim), Some(LeaderReply::Broken { read: Some(1) }));
+    assert_eq!(leader.send(claim), Some(LeaderResponse::Broken { read: Some(1) }));
 }
 
 #[test]
 fn conflict_positions_in_replies_are_compatible_with_release_0_4() {
     #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, PartialEq)]
-    enum OldReply {
+    enum OldResponse {
         Done,
         Broken,
         Page(Page),
@@ -201,10 +204,13 @@ fn conflict_positions_in_replies_are_compatible_with_release_0_4() {
     }
     use rkyv::rancor::Error;
 
-    let old = rkyv::to_bytes::<Error>(&OldReply::Broken).unwrap();
-    assert_eq!(rkyv::from_bytes::<LeaderReply, Error>(&old).unwrap(), LeaderReply::Broken { read: None });
-    let new = rkyv::to_bytes::<Error>(&LeaderReply::Broken { read: Some(7) }).unwrap();
-    assert_eq!(rkyv::from_bytes::<OldReply, Error>(&new).unwrap(), OldReply::Broken);
+    let old = rkyv::to_bytes::<Error>(&OldResponse::Broken).unwrap();
+    assert_eq!(
+        rkyv::from_bytes::<LeaderResponse, Error>(&old).unwrap(),
+        LeaderResponse::Broken { read: None }
+    );
+    let new = rkyv::to_bytes::<Error>(&LeaderResponse::Broken { read: Some(7) }).unwrap();
+    assert_eq!(rkyv::from_bytes::<OldResponse, Error>(&new).unwrap(), OldResponse::Broken);
 
     for claimed in [None, Some(7)] {
         let old =

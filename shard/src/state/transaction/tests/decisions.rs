@@ -23,7 +23,7 @@ impl Leader {
     fn get(&mut self, key: &str, accepts_decided: bool) -> Option<Vec<(u64, SmallBytes)>> {
         let spans = vec![(Span::Key(key.into()), Access::Read)];
         let reads = Reads { reader: Some(1), spans, accepts_decided, ..Reads::default() };
-        let LeaderReply::Pages(mut found) = self.send(LeaderRequest::ReadMany(reads.into()))? else {
+        let LeaderResponse::Pages(mut found) = self.send(LeaderRequest::ReadMany(reads.into()))? else {
             panic!("the reply has no pages")
         };
         Some(found.pages.remove(0).rows.into_iter().map(|(_, version, value)| (version, value)).collect())
@@ -84,7 +84,7 @@ fn deferred_cleanup_is_rejected_when_range_epoch_changes() {
     leader.call(prepare(1, put_part("a", 2)));
     let resolved = leader.clean_up(resolve(1, true));
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert_matches!(leader.answer(resolved), Some(Answer::Refused(Refusal::WrongEpoch { .. })));
+    assert_matches!(leader.answer(resolved), Some(Answer::Rejected(Rejection::WrongEpoch { .. })));
 }
 
 #[test]

@@ -10,7 +10,7 @@ impl Leader {
         let request =
             LeaderRequest::Pause { spans, limit_ns: 10 * SECOND, snapshot: 1, is_for_backup: false };
         assert_eq!(self.request_leader(request), None, "the pause is rejected");
-        let Some(LeaderReply::Paused(token)) = self.replies.pop() else { panic!("no view is taken") };
+        let Some(LeaderResponse::Paused(token)) = self.responses.pop() else { panic!("no view is taken") };
         token
     }
 
@@ -23,7 +23,7 @@ impl Leader {
     fn ping_ms(&mut self) -> u64 {
         assert_eq!(self.request_leader(LeaderRequest::Ping), None);
         let mut waited_ms = 0;
-        while self.replies.pop() != Some(LeaderReply::Done) {
+        while self.responses.pop() != Some(LeaderResponse::Done) {
             assert!(waited_ms < 2_000, "the ping has no response");
             self.run_for(10 * MS);
             waited_ms += 10;
@@ -44,11 +44,11 @@ fn pauses_overlap_while_a_writer_waits_and_no_snapshot_begins_until_it_has_had_i
     // The rest after the first pause would be over by now, but the writer is still waiting.
     leader.request_leader(LeaderRequest::Ping);
     leader.run_for(100 * MS);
-    assert_eq!((leader.answer(held), leader.replies.pop()), (None, None));
+    assert_eq!((leader.answer(held), leader.responses.pop()), (None, None));
     leader.resume(second);
     assert!(is_written(leader.answer(held)));
     assert_eq!(leader.ping_ms(), 300);
-    assert_eq!(leader.replies, [LeaderReply::Done], "both pings get their responses together");
+    assert_eq!(leader.responses, [LeaderResponse::Done], "both pings get their responses together");
 }
 
 #[test]
@@ -72,6 +72,6 @@ fn shard_rests_for_at_most_a_second_after_a_failed_snapshot() {
     leader.submit(put("a", "1"));
     leader.run_for(2 * SECOND);
     leader.request_leader(LeaderRequest::Resume { pause, keeps_view: false });
-    leader.replies.clear();
+    leader.responses.clear();
     assert_eq!(leader.ping_ms(), 1_000);
 }

@@ -6,7 +6,7 @@ use crate::state::locks::tests::VISITED_NODES;
 
 const ROUTE: Route = Route { shard: SHARD, range_epoch: 1 };
 const MS: Nanos = SECOND / 1000;
-const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::Requests));
+const BUSY: Answer = Answer::Rejected(Rejection::Busy(BusyReason::Requests));
 
 /// Competing calls, each of which reads a span for update and then writes the key "hot".
 struct Contenders {
@@ -55,7 +55,7 @@ impl Contenders {
     }
 
     /// Runs one turn of the leader, `ns` after the previous one, and returns its replies.
-    fn turn(&mut self, ns: Nanos) -> Vec<(RequestId, LeaderReply)> {
+    fn turn(&mut self, ns: Nanos) -> Vec<(RequestId, LeaderResponse)> {
         let Leader { multi, now, answers, .. } = &mut self.leader;
         let mut out = Turns::default();
         *now += ns;
@@ -66,17 +66,18 @@ impl Contenders {
         for (token, job) in out.jobs {
             multi.job_done(token, job());
         }
-        let reply = |event| if let Event::Reply(id, reply) = event { Some((id, reply)) } else { None };
-        out.events.into_iter().filter_map(reply).collect()
+        let response =
+            |event| if let Event::Response(id, response) = event { Some((id, response)) } else { None };
+        out.events.into_iter().filter_map(response).collect()
     }
 
     /// Runs until `count` more calls have been served. A new call replaces each, so the queue keeps its length.
     fn serve(&mut self, count: usize) {
         let goal = self.served.len() + count;
         for _ in 0..20 * count {
-            for (id, reply) in self.turn(5 * MS) {
+            for (id, response) in self.turn(5 * MS) {
                 let number = self.reads.remove(&id).unwrap();
-                if reply == LeaderReply::Resend {
+                if response == LeaderResponse::Resend {
                     self.read(number);
                 } else {
                     self.submit(LeaderRequest::Propose(ticket(number), encode_put(1, b"hot", b"").unwrap()));
@@ -170,7 +171,7 @@ fn full_queue_rejects_highest_ticket_and_readmits_probed_call() {
     let [.., beyond] = [(); 4].map(|()| contenders.join());
     assert_eq!(contenders.turn(0).len(), 1);
     assert_eq!(contenders.leader.answers.remove(&beyond), Some(BUSY));
-    assert!(contenders.turn(400 * MS).iter().map(|(_, reply)| reply).eq([&LeaderReply::Resend; 2]));
+    assert!(contenders.turn(400 * MS).iter().map(|(_, response)| response).eq([&LeaderResponse::Resend; 2]));
 
     // New calls fill the queue before call 2 has resent its read.
     let [_, last] = [(); 2].map(|()| contenders.join());

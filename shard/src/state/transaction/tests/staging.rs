@@ -4,7 +4,7 @@ use super::*;
 use crate::state::locks::{CommitRecord, LockTable, PreparedPart, StagedInfo};
 
 const NOT_DECIDED: Option<Answer> = Some(Answer::ConditionFailed { condition: 0 });
-const ABORTED: Option<Answer> = Some(Answer::Refused(Refusal::Aborted));
+const ABORTED: Option<Answer> = Some(Answer::Rejected(Rejection::Aborted));
 const STAMP: Stamp = Stamp { handle: 1, number: 1, lowest_open: 1 };
 
 /// Stages a put of `key` for a transaction whose primary key is `p`.

@@ -14,9 +14,9 @@ use crate::checker::intent::Outcome;
 use crate::checker::raft_safety::RaftSafetyChecker;
 use crate::world::clock::SEC;
 use bytes::Bytes;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_raft::Nanos;
-use floe_shard::{Consistency, KeyRange, Query, Refusal};
+use floe_shard::{Consistency, KeyRange, Query, Rejection};
 
 impl Clients {
     /// Begins a read or a write that goes to the wrong shard or has a wrong range epoch.
@@ -60,12 +60,12 @@ impl Clients {
         &mut self,
         pending: &PendingOperation,
         command: Option<u64>,
-        answer: &Option<Reply>,
+        answer: &Option<Response>,
         history: &RaftSafetyChecker,
     ) -> Result<(), Violation> {
         let outcome = match answer {
-            Some(Reply::Refused(refusal)) => {
-                self.counts.rerouted += u64::from(is_routing_rejection(refusal));
+            Some(Response::Rejected(rejection)) => {
+                self.counts.rerouted += u64::from(is_routing_rejection(rejection));
                 Outcome::Refused
             }
             _ => {
@@ -83,20 +83,20 @@ impl Clients {
     pub(super) fn check_rejection(
         &mut self,
         pending: &PendingOperation,
-        answer: &Option<Reply>,
+        answer: &Option<Response>,
     ) -> Result<(), Violation> {
         match answer {
-            Some(Reply::Refused(refusal)) if is_routing_rejection(refusal) => {
-                let is_expected = match (&pending.kind, refusal) {
+            Some(Response::Rejected(rejection)) if is_routing_rejection(rejection) => {
+                let is_expected = match (&pending.kind, rejection) {
                     (
                         OperationKind::Misrouted { .. },
-                        Refusal::OutOfRange { descriptor } | Refusal::WrongEpoch { descriptor },
+                        Rejection::OutOfRange { descriptor } | Rejection::WrongEpoch { descriptor },
                     ) => {
                         descriptor.shard == pending.shard
                             && (descriptor.epoch.range == RANGE_EPOCH
                                 || self.keys.is_routed_to(descriptor) && !self.shards_may_split)
                     }
-                    (_, Refusal::WrongEpoch { .. }) => self.shards_may_split,
+                    (_, Rejection::WrongEpoch { .. }) => self.shards_may_split,
                     _ => false,
                 };
                 if !is_expected {
@@ -104,7 +104,7 @@ impl Clients {
                 }
                 self.counts.refused += 1;
             }
-            None | Some(Reply::Unknown(_)) => {
+            None | Some(Response::Unknown(_)) => {
                 let is_read = matches!(
                     pending.kind,
                     OperationKind::Get { .. }
@@ -117,20 +117,20 @@ impl Clients {
                 let is_transfer = matches!(pending.kind, OperationKind::Transfer);
                 self.counts.unknown_in_time += u64::from(!is_read && !is_transfer && !has_short_timeout);
             }
-            Some(Reply::Refused(refusal)) => {
+            Some(Response::Rejected(rejection)) => {
                 self.counts.refused += 1;
-                self.counts.busy += u64::from(matches!(refusal, Refusal::Busy(_)));
+                self.counts.busy += u64::from(matches!(rejection, Rejection::Busy(_)));
                 self.counts.disk_full +=
-                    u64::from(refusal == &Refusal::Busy(floe_shard::BusyReason::DiskFull));
+                    u64::from(rejection == &Rejection::Busy(floe_shard::BusyReason::DiskFull));
                 // A membership change can be invalid because a concurrent one has already had the same effect.
-                let is_unexpected = match refusal {
-                    Refusal::BadCommand { .. } => !matches!(pending.kind, OperationKind::Members),
-                    refusal => matches!(refusal, Refusal::NoSuchShard { .. }) && !self.shards_may_split,
+                let is_unexpected = match rejection {
+                    Rejection::BadCommand { .. } => !matches!(pending.kind, OperationKind::Members),
+                    rejection => matches!(rejection, Rejection::NoSuchShard { .. }) && !self.shards_may_split,
                 };
                 if is_unexpected {
                     return Err(Violation::new(
                         "valid response",
-                        format!("a valid request was rejected: {refusal:?}"),
+                        format!("a valid request was rejected: {rejection:?}"),
                     ));
                 }
             }
@@ -141,6 +141,6 @@ impl Clients {
 }
 
 /// Whether a rejection tells the client to use another shard or another range epoch.
-fn is_routing_rejection(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::OutOfRange { .. } | Refusal::WrongEpoch { .. })
+fn is_routing_rejection(rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::OutOfRange { .. } | Rejection::WrongEpoch { .. })
 }

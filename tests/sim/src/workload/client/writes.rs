@@ -9,7 +9,7 @@ use crate::checker::intent::{Condition, Intent, Outcome};
 use crate::checker::raft_safety::RaftSafetyChecker;
 use crate::world::counter;
 use bytes::Bytes;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, KeyRange, Versioned, WriteBatch};
 use std::collections::BTreeMap;
@@ -192,20 +192,20 @@ impl Clients {
         bytes.into()
     }
 
-    /// Checks the total in the reply to a counter addition, by treating it as a read of that write. Returns a plain
+    /// Checks the total in the response to a counter addition, by treating it as a read of that write. Returns a plain
     /// acknowledgement in its place.
     pub(crate) fn check_sum_reply(
         &mut self,
         client: ClientId,
-        answer: Reply,
+        answer: Response,
         history: &RaftSafetyChecker,
-    ) -> Result<Reply, Violation> {
+    ) -> Result<Response, Violation> {
         let pending = self.clients[&client].pending.as_ref().expect("the client has an operation in flight");
         let OperationKind::Write { write, .. } = &pending.kind else { return Ok(answer) };
         let (shard, &[Effect::Put(key)]) = (pending.shard, &write.effects[..]) else { return Ok(answer) };
         let (version, value) = match answer {
-            Reply::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
-            Reply::Written { version } => (version, None),
+            Response::Value(Some(response)) => (response.version, counter::replied(&response.value)),
+            Response::Written { version } => (version, None),
             other => return Ok(other),
         };
         let missing_sum =
@@ -216,7 +216,7 @@ impl Clients {
             &Versioned { version, value: value.ok_or_else(missing_sum)? },
             history,
         )?;
-        Ok(Reply::Written { version })
+        Ok(Response::Written { version })
     }
 
     pub(super) fn end_write(
@@ -224,17 +224,19 @@ impl Clients {
         now: Nanos,
         client: ClientId,
         pending: &PendingOperation,
-        answer: Option<Reply>,
+        answer: Option<Response>,
         history: &RaftSafetyChecker,
     ) -> Result<(), Violation> {
         let OperationKind::Write { write, intent, command } = &pending.kind else { return Ok(()) };
         let outcome = match &answer {
-            Some(Reply::Written { version }) => Outcome::Written(*version),
-            Some(Reply::ConditionFailed { condition }) if (*condition as usize) < intent.conditions.len() => {
+            Some(Response::Written { version }) => Outcome::Written(*version),
+            Some(Response::ConditionFailed { condition })
+                if (*condition as usize) < intent.conditions.len() =>
+            {
                 Outcome::ConditionFailed(*condition)
             }
-            Some(Reply::Refused(_)) => Outcome::Refused,
-            None | Some(Reply::Unknown(_)) => Outcome::Unknown,
+            Some(Response::Rejected(_)) => Outcome::Refused,
+            None | Some(Response::Unknown(_)) => Outcome::Unknown,
             _ => return Err(unexpected_response(pending, &answer)),
         };
         self.durability.on_outcome(pending.shard, *command, outcome, history)?;

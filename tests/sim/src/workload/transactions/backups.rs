@@ -8,7 +8,7 @@ use crate::workload::transactions::Transactions;
 use crate::world::clock::{MS, SEC};
 use crate::world::disk::Crash;
 use crate::world::{World, index};
-use floe_core::op::{HeldView, HolderRequest, Op, Reply};
+use floe_core::op::{HeldView, HolderRequest, Op, Response};
 use floe_shard::{KeyRange, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,13 +32,13 @@ impl Backup {
         Some(Self { port, id, since, views })
     }
 
-    async fn send_to_holder(&self, node: NodeId, request: HolderRequest) -> Reply {
+    async fn send_to_holder(&self, node: NodeId, request: HolderRequest) -> Response {
         self.port.send(Op::Holder(node, request), self.port.now() + SEC).await
     }
 
     async fn is_durable_on(&self, node: NodeId) -> bool {
-        let reply = self.send_to_holder(node, HolderRequest::ListCheckpoints(self.id)).await;
-        matches!(reply, Reply::Checkpoints(list) if !list.is_empty() && list.iter().all(|(_, is_durable)| *is_durable))
+        let response = self.send_to_holder(node, HolderRequest::ListCheckpoints(self.id)).await;
+        matches!(response, Response::Checkpoints(list) if !list.is_empty() && list.iter().all(|(_, is_durable)| *is_durable))
     }
 
     /// Reads and checks the views on one node, or on all. Returns how many of them are gone.

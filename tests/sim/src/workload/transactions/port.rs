@@ -19,7 +19,7 @@ use crate::world::clock::{MS, SEC, US};
 use crate::world::machine::Machine;
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::op::{Op, OpClass, Reply};
+use floe_core::op::{Op, OpClass, Response};
 use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
@@ -28,7 +28,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::views::unlocked_reads;
 use floe_raft::Nanos;
 use floe_shard::transaction::{RecoveryKind, STEP_VERSION, TransactionRecovery, TransactionStep};
-use floe_shard::{CommandHead, LeaderRequest, Refusal, Route, StateView, UnknownReason, ViewId};
+use floe_shard::{CommandHead, LeaderRequest, Rejection, Route, StateView, UnknownReason, ViewId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -37,7 +37,7 @@ pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 /// A `Commit` that is held back for this long is barred, because its parts are overdue and have asked for its
 /// status.
 const COMMIT_DELAY_NS: Nanos = 1_400 * MS;
-const DISCONNECTED: Reply = Reply::Unknown(UnknownReason::Disconnected);
+const DISCONNECTED: Response = Response::Unknown(UnknownReason::Disconnected);
 
 /// The state that the futures share with the cluster.
 #[derive(Clone)]
@@ -208,25 +208,25 @@ fn serve_in_gateway(
     harness: &TransactionHarness,
     node: usize,
     request: &Op,
-) -> Option<Reply> {
+) -> Option<Response> {
     request.as_unlocked_read()?;
     let nodes = if cluster.world.random.percent(50) { serving_nodes(cluster) } else { vec![node] };
     let serve_on = |node: usize| {
         let node = &cluster.world.nodes[node];
         let cells = &node.process.as_ref()?.cells;
         let now = node.clock.local(cluster.now());
-        let (reply, _) = unlocked_reads::serve(cells, request, || now)?;
+        let (response, _) = unlocked_reads::serve(cells, request, || now)?;
         if cells.leased_term(request.shard(), now).is_none() {
             harness.checkers().fail("lease", format!("{} serves {request:?} without one", node.id));
         }
-        Some(reply)
+        Some(response)
     };
-    let mut replies = Vec::from_iter(nodes.into_iter().filter_map(serve_on));
-    (!replies.is_empty()).then(|| replies.swap_remove(cluster.world.random.index(replies.len())))
+    let mut responses = Vec::from_iter(nodes.into_iter().filter_map(serve_on));
+    (!responses.is_empty()).then(|| responses.swap_remove(cluster.world.random.index(responses.len())))
 }
 
-fn node_unavailable() -> Refusal {
-    Refusal::Unavailable { reason: "nobody is there".into() }
+fn node_unavailable() -> Rejection {
+    Rejection::Unavailable { reason: "nobody is there".into() }
 }
 
 impl SimPort {
@@ -324,7 +324,7 @@ impl Port for SimPort {
         let slot = Slot::new();
         let deadline = self.now() + ns;
         let wait = Wait { slot: slot.clone(), deadline };
-        self.harness.after(ns, move |_| slot.answer(Reply::Done));
+        self.harness.after(ns, move |_| slot.answer(Response::Done));
         wait
     }
 
@@ -378,7 +378,7 @@ impl Port for SimPort {
         let stalls = request.command().is_some() && self.harness.lock().random.percent(1);
         let harness = self.harness.clone();
         self.transmit(deadline, stalls, fate, move |cluster, node, _, mut slot| {
-            let Some(node) = node else { return slot.answer(Reply::Refused(node_unavailable())) };
+            let Some(node) = node else { return slot.answer(Response::Rejected(node_unavailable())) };
             if let RequestFate::Unanswered(ns) | RequestFate::Lost(ns) = fate {
                 let slot = std::mem::replace(&mut slot, Slot::new());
                 harness.after(ns, move |_| slot.answer(DISCONNECTED));
@@ -404,13 +404,15 @@ impl SimPort {
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
         self.transmit(deadline, false, fate, move |cluster, node, timeout_ns, mut slot: Arc<Slot>| {
-            let Some(node) = node else { return slot.answer(Reply::Refused(node_unavailable())) };
+            let Some(node) = node else { return slot.answer(Response::Rejected(node_unavailable())) };
             if let RequestFate::AnsweredLate(ns) = fate {
                 let harness = harness.clone();
-                slot = Slot::calling(Box::new(move |reply| harness.after(ns, move |_| slot.answer(reply))));
+                slot = Slot::calling(Box::new(move |response| {
+                    harness.after(ns, move |_| slot.answer(response))
+                }));
             }
-            if let Some(reply) = serve_in_gateway(cluster, &harness, node, &request) {
-                return harness.after_network_delay(false, lag_ns, move |_| slot.answer(reply));
+            if let Some(response) = serve_in_gateway(cluster, &harness, node, &request) {
+                return harness.after_network_delay(false, lag_ns, move |_| slot.answer(response));
             }
             let coordinator =
                 if is_client { cluster.transactions.coordinator(&cluster.world, node) } else { None };

@@ -4,7 +4,7 @@
 use super::workload::Attempt;
 use super::{ClientPort, backups, buffering};
 use crate::world::clock::SEC;
-use floe_core::op::{Op, Reply};
+use floe_core::op::{Op, Response};
 use floe_shard::transaction::{Change, RANGE_DELETES_MAX, SmallBytes, Span};
 use floe_shard::{KEY_BYTES_MAX, KeyRange, WriteBatch};
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub(crate) async fn write_mutating_batch(port: Arc<dyn ClientPort>) {
     let command =
         floe_shard::encode(&batch, shard.epoch.range).expect("the command is within the size limits");
     match port.send(Op::Write { shard: shard.shard, command }, port.now() + SEC).await {
-        Reply::Written { .. } => port.checkers().committed.on_outcome(writer, true),
-        Reply::Refused(_) => port.checkers().committed.on_outcome(writer, false),
+        Response::Written { .. } => port.checkers().committed.on_outcome(writer, true),
+        Response::Rejected(_) => port.checkers().committed.on_outcome(writer, false),
         _ => {}
     }
 }

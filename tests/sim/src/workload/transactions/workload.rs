@@ -7,7 +7,7 @@ use crate::checker::transactions::{Reads, Rows};
 use crate::world::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::error::{CommitOutcome, TransactError};
-use floe_core::op::{HeldView, HolderRequest, Op, Reply};
+use floe_core::op::{HeldView, HolderRequest, Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
@@ -15,7 +15,7 @@ use floe_core::scan_options::ScanOptions;
 use floe_core::transaction::{AppendedKey, Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
 use floe_core::views::held_views::HELD_NS_MAX;
 use floe_shard::transaction::{Change, Check, Mutation, Part, SmallBytes, Span};
-use floe_shard::{Consistency, KeyRange, NodeId, Query, Refusal, Row, ShardId, ViewId};
+use floe_shard::{Consistency, KeyRange, NodeId, Query, Rejection, Row, ShardId, ViewId};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -84,7 +84,7 @@ pub(crate) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
     let wait = Wait { slot: slot.clone(), deadline: 0 };
     spawn(async move {
         work.await;
-        slot.answer(Reply::Done);
+        slot.answer(Response::Done);
     });
     wait
 }
@@ -401,7 +401,7 @@ impl dyn ClientPort {
         let span = Span::from(range);
         let since = self.moment();
         let request = Op::Snapshot { spans: vec![span.clone()], backup: None, accepts_list: false };
-        let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
+        let Response::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
             return 0;
         };
         let (id, views) = *snapshot;
@@ -435,8 +435,8 @@ impl dyn ClientPort {
                 consistency: Consistency::Linearizable,
             };
             match self.send(request, self.now() + 100 * MS).await {
-                Reply::Rows { rows, .. } => reads.push((range, own_rows(rows))),
-                Reply::Refused(Refusal::ViewGone) => gone += 1,
+                Response::Rows { rows, .. } => reads.push((range, own_rows(rows))),
+                Response::Rejected(Rejection::ViewGone) => gone += 1,
                 _ => {}
             }
         }
@@ -458,8 +458,8 @@ impl dyn ClientPort {
         let since = if consistency == stale { 0 } else { self.moment() };
         let request = Op::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
         let read = match self.send(request, self.now() + 300 * MS).await {
-            Reply::Rows { rows, .. } => (shard.range, own_rows(rows)),
-            Reply::Value(value) => point_read(key, value.map(|row| row.value)),
+            Response::Rows { rows, .. } => (shard.range, own_rows(rows)),
+            Response::Value(value) => point_read(key, value.map(|row| row.value)),
             _ => return,
         };
         self.checkers().committed.on_read("atomic visibility", since, &vec![read]);

@@ -4,7 +4,7 @@
 use super::{Columns, Result, consistency_of, take};
 use crate::op::{Envelope, OpClass};
 use crate::protocol::codec::CodecError;
-use crate::protocol::codec::plain::{PlainAnswer, PlainRequest, UnlockedGet};
+use crate::protocol::codec::plain::{PlainRequest, PlainResponse, UnlockedGet};
 use crate::protocol::codec::wire::*;
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -31,7 +31,7 @@ pub enum ClientMessage {
     },
     Answer {
         id: u64,
-        answer: PlainAnswer,
+        answer: PlainResponse,
     },
     /// A transaction's get. `key` is a position in the body.
     UnlockedGet {
@@ -41,7 +41,7 @@ pub enum ClientMessage {
         key: Range<usize>,
     },
     /// The response to an `UnlockedGet` that a view has served.
-    UnlockedAnswer {
+    UnlockedResponse {
         id: u64,
         row: Option<Versioned>,
         age_ns: Nanos,
@@ -54,9 +54,9 @@ impl ClientMessage {
     /// the messages of transactions.
     pub fn into_envelope(self) -> Option<Envelope> {
         match self {
-            Self::Request { .. } | Self::UnlockedGet { .. } | Self::UnlockedAnswer { .. } => None,
+            Self::Request { .. } | Self::UnlockedGet { .. } | Self::UnlockedResponse { .. } => None,
             Self::Answer { id, answer } => {
-                Some(Envelope::Response { id, class: OpClass::Shard, reply: answer.into() })
+                Some(Envelope::Response { id, class: OpClass::Shard, response: answer.into() })
             }
             Self::Other(message) => Some(*message),
         }
@@ -79,7 +79,7 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
                     messages.push(columns.short_request(row)?);
                 }
             }
-            ArchivedWireMessage::ShortAnswers(run) => {
+            ArchivedWireMessage::ShortResponses(run) => {
                 messages.reserve(run.len());
                 for row in run.iter() {
                     messages.push(columns.short_answer(row)?);
@@ -130,22 +130,25 @@ impl Columns<'_> {
     }
 
     #[inline]
-    fn short_answer(&mut self, row: &ArchivedShortAnswer) -> Result<ClientMessage> {
+    fn short_answer(&mut self, row: &ArchivedShortResponse) -> Result<ClientMessage> {
         let id = row.id.to_native();
         let version = row.version.to_native();
-        let unlocked =
-            |row, age_us: u32| ClientMessage::UnlockedAnswer { id, row, age_ns: Nanos::from(age_us) * 1_000 };
+        let unlocked = |row, age_us: u32| ClientMessage::UnlockedResponse {
+            id,
+            row,
+            age_ns: Nanos::from(age_us) * 1_000,
+        };
         let answer = match row.kind {
-            ArchivedShortAnswerKind::Written => PlainAnswer::Written { version },
-            ArchivedShortAnswerKind::NoValue => PlainAnswer::Value(None),
-            ArchivedShortAnswerKind::Value { len } => {
+            ArchivedShortResponseKind::Written => PlainResponse::Written { version },
+            ArchivedShortResponseKind::NoValue => PlainResponse::Value(None),
+            ArchivedShortResponseKind::Value { len } => {
                 let value = self.slice(len.to_native().into())?;
-                PlainAnswer::Value(Some(Versioned { version, value }))
+                PlainResponse::Value(Some(Versioned { version, value }))
             }
-            ArchivedShortAnswerKind::UnlockedNoValue { age_us } => {
+            ArchivedShortResponseKind::UnlockedNoValue { age_us } => {
                 return Ok(unlocked(None, age_us.to_native()));
             }
-            ArchivedShortAnswerKind::UnlockedValue { len, age_us } => {
+            ArchivedShortResponseKind::UnlockedValue { len, age_us } => {
                 let value = self.slice(len.to_native().into())?;
                 return Ok(unlocked(Some(Versioned { version, value }), age_us.to_native()));
             }
@@ -179,12 +182,14 @@ impl Columns<'_> {
     }
 
     #[inline]
-    fn plain_answer(&mut self, answer: &ArchivedWireAnswer) -> Result<Option<PlainAnswer>> {
+    fn plain_answer(&mut self, answer: &ArchivedWireResponse) -> Result<Option<PlainResponse>> {
         Ok(Some(match answer {
-            ArchivedWireAnswer::Written { version } => PlainAnswer::Written { version: version.to_native() },
-            ArchivedWireAnswer::NoValue => PlainAnswer::Value(None),
-            ArchivedWireAnswer::Value { version } => {
-                PlainAnswer::Value(Some(Versioned { version: version.to_native(), value: self.payload()? }))
+            ArchivedWireResponse::Written { version } => {
+                PlainResponse::Written { version: version.to_native() }
+            }
+            ArchivedWireResponse::NoValue => PlainResponse::Value(None),
+            ArchivedWireResponse::Value { version } => {
+                PlainResponse::Value(Some(Versioned { version: version.to_native(), value: self.payload()? }))
             }
             _ => return Ok(None),
         }))

@@ -3,7 +3,7 @@
 use super::*;
 use crate::op::{Envelope, OpClass};
 use crate::protocol::codec::{ClientMessage, decode_client_batch, parse_client_header};
-use floe_shard::Refusal;
+use floe_shard::Rejection;
 use rkyv::util::AlignedVec;
 use std::time::Duration;
 
@@ -23,13 +23,13 @@ fn add(frames: &mut PlainFrames, id: u64) -> Envelope {
             return Envelope::Response {
                 id,
                 class: OpClass::Shard,
-                reply: Reply::Written { version: 3 * id },
+                response: Response::Written { version: 3 * id },
             };
         }
         kind => {
             let found = (kind == 3).then_some(Versioned { version: 4 * id, value: payload });
             frames.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
-            return Envelope::Response { id, class: OpClass::Shard, reply: Reply::Value(found) };
+            return Envelope::Response { id, class: OpClass::Shard, response: Response::Value(found) };
         }
     };
     frames.request(id, 5_000 * id, request, &payload);
@@ -113,9 +113,9 @@ fn transaction_gets_and_their_responses_round_trip_between_plain_messages() {
     let batch = decode_client_batch(Bytes::from_owner(body)).unwrap();
     let [
         ClientMessage::UnlockedGet { id: 1, remaining_ns: 5_000, get: decoded, key },
-        ClientMessage::UnlockedAnswer { id: 3, row: Some(row), age_ns: 1_000 },
-        ClientMessage::UnlockedAnswer { id: 4, row: None, age_ns: 4_294_967_295_000 },
-        ClientMessage::Answer { id: 5, answer: PlainAnswer::Value(Some(plain)) },
+        ClientMessage::UnlockedResponse { id: 3, row: Some(row), age_ns: 1_000 },
+        ClientMessage::UnlockedResponse { id: 4, row: None, age_ns: 4_294_967_295_000 },
+        ClientMessage::Answer { id: 5, answer: PlainResponse::Value(Some(plain)) },
     ] = &batch.messages[..]
     else {
         panic!("{:?}", batch.messages)
@@ -154,8 +154,8 @@ fn short_request_for_the_meta_shard_is_neither_sent_nor_accepted() {
 #[test]
 fn general_messages_round_trip_between_plain_ones() {
     let mut messages = Vec::from_iter((0..20).map(|id| add(&mut PlainFrames::default(), id)));
-    let refused = Reply::Refused(Refusal::Unavailable { reason: "why".into() });
-    messages.insert(3, Envelope::Response { id: 30, class: OpClass::Shard, reply: refused });
+    let refused = Response::Rejected(Rejection::Unavailable { reason: "why".into() });
+    messages.insert(3, Envelope::Response { id: 30, class: OpClass::Shard, response: refused });
     let get = PlainRequest::Get { shard: ShardId::META, range_epoch: 1, consistency: Consistency::ANY_AGE };
     let request = get.with("control".into());
     messages.insert(9, Envelope::Request { id: 31, remaining_ns: 1, op: request });

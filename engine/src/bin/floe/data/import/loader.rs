@@ -1,14 +1,14 @@
 //! Feeds the input's records to the cluster, and tracks how far the import is guaranteed to have got.
 //!
 //! Rows are batched per shard (`lanes.rs`). Rows with the same key keep their order, so the last one wins, but
-//! different shards acknowledge their rows in any order. The saved progress (the *checkpoint*) is therefore the longest
+//! different shards acknowledge their rows in any order. The saved progress (the *resume point*) is therefore the longest
 //! prefix of the file in which every row has been acknowledged or counted as bad. For example, if rows 1, 2 and 4
-//! are acknowledged, the checkpoint is after row 2, and a resumed import writes row 4 again.
+//! are acknowledged, the resume point is after row 2, and a resumed import writes row 4 again.
 
 use super::duplicates::DuplicateCounter;
 use super::lanes::{Lanes, WriteFailure};
 use super::parser::RowParser;
-use super::progress_file::{Checkpoint, ProgressFile};
+use super::progress_file::{ProgressFile, ResumePoint};
 use super::table_shape::RowWarning;
 use floe::cli::records::{Record, RecordPosition, Records};
 
@@ -20,14 +20,14 @@ use std::time::{Duration, Instant};
 
 /// How often progress is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// The maximum number of records after the checkpoint, which can pile up behind one unacknowledged row.
+/// The maximum number of records after the resume point, which can pile up behind one unacknowledged row.
 const RECORDS_MAX: usize = 1 << 20;
 /// How many of them may be bad or blank. The byte window does not limit these, and each bad one holds a message.
 const NON_ROWS_MAX: usize = 1 << 16;
 /// The maximum number of bad rows that are listed individually.
 const LISTED_MAX: usize = 20;
 
-/// A record that has been read but is not yet covered by the checkpoint.
+/// A record that has been read but is not yet covered by the resume point.
 struct PendingRecord {
     /// The line on which the record starts.
     line: u64,
@@ -48,7 +48,7 @@ enum RecordState {
 pub struct Loader {
     pub lanes: Lanes,
     pub window_bytes: usize,
-    pub checkpoint: Checkpoint,
+    pub resume_point: ResumePoint,
     /// The line numbers and errors of the first rows that could not be imported.
     pub bad_rows: Vec<(u64, String)>,
     pub duplicates: DuplicateCounter,
@@ -56,7 +56,7 @@ pub struct Loader {
     pub last_key: Vec<u8>,
     pub bar: ProgressBar,
     pub progress_file: Option<ProgressFile>,
-    /// The records after the checkpoint, in file order.
+    /// The records after the resume point, in file order.
     pending: VecDeque<PendingRecord>,
     /// The number of records in `pending` that are skipped or bad.
     non_rows: usize,
@@ -77,7 +77,7 @@ impl Loader {
         Self {
             lanes,
             window_bytes,
-            checkpoint: Checkpoint::default(),
+            resume_point: ResumePoint::default(),
             bad_rows: Vec::new(),
             duplicates: DuplicateCounter::default(),
             last_key: Vec::new(),
@@ -111,7 +111,7 @@ impl Loader {
         while self.await_oldest_record()? {}
         debug_assert_eq!(self.lanes.bytes(), 0, "rows are unacknowledged, but no record is pending");
         read?;
-        self.checkpoint.end = records.position();
+        self.resume_point.end = records.position();
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Loader {
             self.pending[(number - self.settled) as usize].state = RecordState::InFlight;
         }
 
-        self.advance_checkpoint();
+        self.advance_resume_point();
         while self.lanes.bytes() > self.window_bytes
             || self.pending.len() > RECORDS_MAX
             || self.non_rows > NON_ROWS_MAX
@@ -164,12 +164,12 @@ impl Loader {
         if let RecordState::InFlight = first.state {
             self.lanes.await_oldest().map_err(|failure| self.describe_failure(failure))?;
         }
-        self.advance_checkpoint();
+        self.advance_resume_point();
         Ok(true)
     }
 
-    /// Advances the checkpoint past the leading records whose outcome is known, and saves it periodically.
-    fn advance_checkpoint(&mut self) {
+    /// Advances the resume point past the leading records whose outcome is known, and saves it periodically.
+    fn advance_resume_point(&mut self) {
         for number in self.lanes.take_acknowledged() {
             self.pending[(number - self.settled) as usize].state = RecordState::Written;
         }
@@ -180,19 +180,19 @@ impl Loader {
             match state {
                 RecordState::Bad(reason) => {
                     self.non_rows -= 1;
-                    self.checkpoint.bad += 1;
+                    self.resume_point.bad += 1;
                     self.list_bad(line, reason);
                 }
-                RecordState::Written => self.checkpoint.rows += 1,
+                RecordState::Written => self.resume_point.rows += 1,
                 RecordState::Skipped => self.non_rows -= 1,
                 RecordState::InFlight => {}
             }
             debug_assert!(
-                end.offset >= self.checkpoint.end.offset,
+                end.offset >= self.resume_point.end.offset,
                 "the checkpoint moves back from {:?} to {end:?}",
-                self.checkpoint.end
+                self.resume_point.end
             );
-            self.checkpoint.end = end;
+            self.resume_point.end = end;
             self.settled += 1;
         }
 
@@ -201,7 +201,7 @@ impl Loader {
             self.save();
             let message = match self.lanes.take_retry_error() {
                 Some(retry_error) => format!("retrying: {retry_error}"),
-                None => format!("{} rows", self.checkpoint.rows),
+                None => format!("{} rows", self.resume_point.rows),
             };
             self.bar.set_message(message);
         }
@@ -210,7 +210,7 @@ impl Loader {
     /// Saves the progress. If that fails, the import continues but cannot be resumed.
     pub fn save(&mut self) {
         let Some(Err(reason)) =
-            self.progress_file.as_ref().map(|progress_file| progress_file.save(&self.checkpoint))
+            self.progress_file.as_ref().map(|progress_file| progress_file.save(&self.resume_point))
         else {
             return;
         };

@@ -53,7 +53,7 @@ impl Lexer {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ScannerState {
     /// Looking for the next name of the path.
     Searching,
     /// The next token begins a value on the path.
@@ -71,7 +71,7 @@ pub struct NestedRows<R> {
     field: String,
     path: Vec<String>,
     lexer: Lexer,
-    state: State,
+    state: ScannerState,
     /// How many objects on the path are open, beginning with the document.
     entered: usize,
     has_found: bool,
@@ -87,7 +87,7 @@ impl<R: BufRead> NestedRows<R> {
             field: field.into(),
             path: field.split('.').filter(|name| !name.is_empty()).map(Into::into).collect(),
             lexer: Lexer::default(),
-            state: State::BeforeValue,
+            state: ScannerState::BeforeValue,
             entered: 0,
             has_found: false,
             out: Vec::new(),
@@ -99,7 +99,7 @@ impl<R: BufRead> NestedRows<R> {
         // The depth that the byte is at, if it is not a bracket.
         let depth = self.lexer.depth;
         let is_token = self.lexer.is_token(byte);
-        let is_in_rows = !matches!(self.state, State::Searching | State::BeforeValue);
+        let is_in_rows = !matches!(self.state, ScannerState::Searching | ScannerState::BeforeValue);
         if !is_token || is_in_rows && depth > self.entered + 1 {
             if is_in_rows || byte == b'\n' {
                 self.out.push(byte);
@@ -109,26 +109,30 @@ impl<R: BufRead> NestedRows<R> {
 
         let is_at_rows = self.entered == self.path.len();
         let (out, state): (&[u8], _) = match (self.state, byte) {
-            (State::BeforeValue, b'[') if is_at_rows => (b"[", State::InArray),
-            (State::BeforeValue, b'{') if is_at_rows => (b"[", State::BeforeName),
-            (State::BeforeValue, b'{') => {
+            (ScannerState::BeforeValue, b'[') if is_at_rows => (b"[", ScannerState::InArray),
+            (ScannerState::BeforeValue, b'{') if is_at_rows => (b"[", ScannerState::BeforeName),
+            (ScannerState::BeforeValue, b'{') => {
                 self.entered += 1;
-                (b"", State::Searching)
+                (b"", ScannerState::Searching)
             }
-            (State::BeforeValue, _) => return Err(self.error("is not an array or an object within objects")),
-            (State::Searching, b':') if depth == self.entered && self.is_next_name() => {
-                (b"", State::BeforeValue)
+            (ScannerState::BeforeValue, _) => {
+                return Err(self.error("is not an array or an object within objects"));
             }
-            (State::Searching, b'}') if depth == self.entered => {
+            (ScannerState::Searching, b':') if depth == self.entered && self.is_next_name() => {
+                (b"", ScannerState::BeforeValue)
+            }
+            (ScannerState::Searching, b'}') if depth == self.entered => {
                 self.entered -= 1;
                 (b"", self.state_after_value())
             }
-            (State::Searching, _) => (b"", State::Searching),
-            (State::InArray, b']') | (State::BeforeName, b'}') => (b"]", self.state_after_value()),
-            (State::BeforeName, b'"') => (b"{\"key\":\"", State::InMember),
-            (State::InMember, b':') => (b",\"value\":", State::InMember),
-            (State::InMember, b',') => (b"},", State::BeforeName),
-            (State::InMember, b'}') => (b"}]", self.state_after_value()),
+            (ScannerState::Searching, _) => (b"", ScannerState::Searching),
+            (ScannerState::InArray, b']') | (ScannerState::BeforeName, b'}') => {
+                (b"]", self.state_after_value())
+            }
+            (ScannerState::BeforeName, b'"') => (b"{\"key\":\"", ScannerState::InMember),
+            (ScannerState::InMember, b':') => (b",\"value\":", ScannerState::InMember),
+            (ScannerState::InMember, b',') => (b"},", ScannerState::BeforeName),
+            (ScannerState::InMember, b'}') => (b"}]", self.state_after_value()),
             (state, _) => (&[byte], state),
         };
         self.has_found |= is_in_rows;
@@ -142,8 +146,8 @@ impl<R: BufRead> NestedRows<R> {
     }
 
     /// The state after an object on the path or the rows have ended. Another document may follow.
-    fn state_after_value(&self) -> State {
-        if self.entered == 0 { State::BeforeValue } else { State::Searching }
+    fn state_after_value(&self) -> ScannerState {
+        if self.entered == 0 { ScannerState::BeforeValue } else { ScannerState::Searching }
     }
 
     fn error(&self, what: &str) -> io::Error {

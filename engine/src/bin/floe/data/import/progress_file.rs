@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// The progress of an import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Checkpoint {
+pub struct ResumePoint {
     /// All rows before this position have been acknowledged or rejected as bad.
     pub end: RecordPosition,
     /// The number of acknowledged rows.
@@ -33,8 +33,8 @@ pub struct ProgressFile {
 #[derive(Debug, PartialEq, Eq)]
 pub enum EarlierImport {
     Nothing,
-    /// The import was interrupted at this checkpoint.
-    Interrupted(Checkpoint),
+    /// The import was interrupted at this resume point.
+    Interrupted(ResumePoint),
     /// The import cannot be resumed, for the given reason.
     NotResumable(&'static str),
 }
@@ -72,12 +72,12 @@ impl ProgressFile {
 
         let found: Value = serde_json::from_slice(&text).unwrap_or_default();
         let number = |field: &str| found["done"][field].as_u64();
-        let checkpoint = (|| {
+        let resume_point = (|| {
             let end =
                 RecordPosition { offset: number("offset")?, lines: number("lines")?, hash: number("hash")? };
-            Some(Checkpoint { end, rows: number("rows")?, bad: number("bad")? })
+            Some(ResumePoint { end, rows: number("rows")?, bad: number("bad")? })
         })();
-        Ok(match checkpoint {
+        Ok(match resume_point {
             None => EarlierImport::NotResumable("its progress file doesn't record what it had read"),
             Some(_) if found["request"] != self.options => {
                 return Err(format!(
@@ -87,7 +87,7 @@ impl ProgressFile {
             Some(_) if found["cluster"] != self.cluster => {
                 EarlierImport::NotResumable("it was writing to another cluster")
             }
-            Some(checkpoint) => EarlierImport::Interrupted(checkpoint),
+            Some(resume_point) => EarlierImport::Interrupted(resume_point),
         })
     }
 
@@ -96,8 +96,8 @@ impl ProgressFile {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn save(&self, checkpoint: &Checkpoint) -> Result<(), String> {
-        let Checkpoint { end: RecordPosition { offset, lines, hash }, rows, bad } = checkpoint;
+    pub fn save(&self, resume_point: &ResumePoint) -> Result<(), String> {
+        let ResumePoint { end: RecordPosition { offset, lines, hash }, rows, bad } = resume_point;
         let text = json!({
             "request": self.options, "cluster": self.cluster,
             "done": { "offset": offset, "lines": lines, "hash": hash, "rows": rows, "bad": bad },

@@ -6,25 +6,25 @@
 
 use super::loader::Loader;
 use super::parser::RowParser;
-use super::progress_file::Checkpoint;
+use super::progress_file::ResumePoint;
 use floe::Client;
 use floe::cli::records::Records;
 use std::io::BufRead;
 
-/// Reads up to `checkpoint` without sending anything. The inner result says why the import cannot be resumed there.
+/// Reads up to `resume_point` without sending anything. The inner result says why the import cannot be resumed there.
 ///
 /// # Errors
 /// Fails if the cluster does not respond.
-pub fn skip_to_checkpoint<R: BufRead>(
+pub fn skip_to_resume_point<R: BufRead>(
     client: &Client,
     records: &mut Records<R>,
     parser: &RowParser,
-    checkpoint: &Checkpoint,
+    resume_point: &ResumePoint,
     loader: &mut Loader,
 ) -> Result<Result<(), &'static str>, String> {
     let mut last_key = Vec::new();
     let changed = Ok(Err("the file has changed"));
-    while records.position().offset < checkpoint.end.offset {
+    while records.position().offset < resume_point.end.offset {
         let Ok(Some(record)) = records.next() else { return changed };
         match parser.row(&record) {
             None => {}
@@ -36,7 +36,7 @@ pub fn skip_to_checkpoint<R: BufRead>(
         }
     }
 
-    if records.position() != checkpoint.end {
+    if records.position() != resume_point.end {
         return changed;
     }
 

@@ -4,14 +4,18 @@
 //! work is done. The thread that saves the node's metadata picks up a new plan, and each core picks up its part of
 //! a survey.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use floe_raft::{Nanos, if_planted};
 use floe_shard::NodeId;
 
-use super::{Losses, RecoveryError, RecoveryReply, RecoveryRequest, StoredPlan, Survey, SurveyPage};
-use crate::placement::ClusterState;
+use super::ClusterState;
+use crate::placement::recovery::{
+    Losses, RecoveryError, RecoveryRequest, RecoveryResponse, StoredPlan, Survey, SurveyPage, VERSIONS_AHEAD,
+    lost_node_message,
+};
+use crate::placement::{MemberState, Registry};
 
 /// A page ends with the replica that brings it to about this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -70,6 +74,28 @@ impl NodeRecovery {
     }
 }
 
+impl NodeRecovery {
+    /// Whether a registry with a higher version may replace the `known` one. The version alone is not enough,
+    /// because lost nodes that keep serving increment theirs too. So a registry that lists a barred node as a
+    /// member again is rejected.
+    pub fn admits(&self, known: &Registry, offered: &Registry) -> bool {
+        let is_gone = |node| known.node(node).is_some_and(|record| record.state == MemberState::Gone);
+        !offered
+            .members()
+            .any(|record| self.bars(NodeId(record.node_info.node)) && is_gone(record.node_info.node))
+    }
+
+    /// Detects a recovery that has excluded this node, from a jump in the registry's version. This is needed
+    /// because no list names a node that joined the lost side afterwards.
+    pub fn on_registry(&mut self, me: u64, known: &Registry, next: &Registry) {
+        let has_me = |registry: &Registry| registry.members().any(|record| record.node_info.node == me);
+        let has_jumped = next.version - known.version > VERSIONS_AHEAD / 2;
+        if has_jumped && has_me(known) && !has_me(next) {
+            self.is_lost = true;
+        }
+    }
+}
+
 impl ClusterState {
     /// Serves a request from the operator's recovery process. `cores` is the number of this node's cores.
     ///
@@ -79,25 +105,25 @@ impl ClusterState {
         &self,
         request: RecoveryRequest,
         cores: u16,
-    ) -> Result<RecoveryReply, RecoveryError> {
+    ) -> Result<RecoveryResponse, RecoveryError> {
         match request {
             RecoveryRequest::Survey(page) => self.survey(page, cores),
             RecoveryRequest::Store(plan) => {
                 let NodeRecovery { stored, unsaved, .. } = &mut self.locked().recovery;
                 if stored.as_deref() == Some(&plan) {
-                    return Ok(RecoveryReply::Stored);
+                    return Ok(RecoveryResponse::Stored);
                 }
                 if stored.as_ref().is_some_and(|stored| stored.number >= plan.number) {
                     return Err(RecoveryError::Concurrent);
                 }
                 unsaved.get_or_insert_with(|| plan.into());
-                Ok(RecoveryReply::NotYet)
+                Ok(RecoveryResponse::NotYet)
             }
         }
     }
 
     /// Starts a survey, or returns one of its pages once all cores have contributed.
-    fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, RecoveryError> {
+    fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryResponse, RecoveryError> {
         let members = self.members();
         let mut locked = self.locked();
         let Some(survey) =
@@ -112,11 +138,11 @@ impl ClusterState {
                 result: Survey::default(),
                 cores_done: BTreeSet::new(),
             });
-            return Ok(RecoveryReply::NotYet);
+            return Ok(RecoveryResponse::NotYet);
         };
 
         if survey.cores_done.len() < cores.into() || locked.recovery.unsaved.is_some() {
-            return Ok(RecoveryReply::NotYet);
+            return Ok(RecoveryResponse::NotYet);
         }
 
         let rest = survey.result.replicas.get(page.skipped as usize..).unwrap_or_default();
@@ -128,7 +154,7 @@ impl ClusterState {
             bytes >= PAGE_BYTES
         });
         if let Some(last) = last {
-            return Ok(RecoveryReply::Survey(
+            return Ok(RecoveryResponse::Survey(
                 Survey { replicas: rest[..=last].to_vec(), ..Survey::default() }.into(),
                 false,
             ));
@@ -142,7 +168,7 @@ impl ClusterState {
             replicas: rest.to_vec(),
             ..locked.recovery.survey.take().expect("the survey was just read").result
         };
-        Ok(RecoveryReply::Survey(survey.into(), true))
+        Ok(RecoveryResponse::Survey(survey.into(), true))
     }
 
     /// The plan that is waiting to be made durable.
@@ -158,5 +184,56 @@ impl ClusterState {
         recovery.stored = Some(plan);
         recovery.unsaved = None;
         recovery.survey = None;
+    }
+}
+
+impl ClusterState {
+    /// The latest list of lost nodes that this node has seen.
+    pub fn losses(&self) -> Losses {
+        self.locked().recovery.losses.clone()
+    }
+
+    /// Merges a list that comes from this node's cluster.
+    pub fn merge_losses(&self, losses: Losses) {
+        let recovery = &mut self.locked().recovery;
+        recovery.losses.keep_later(losses);
+        recovery.is_lost |= recovery.losses.nodes.contains(&self.setup.node_info.node);
+    }
+
+    /// If this node knows that it is lost, the message that says why it no longer serves.
+    pub fn lost_reason(&self) -> Option<String> {
+        let is_lost = self.locked().recovery.is_lost;
+        if_planted!(Bug::LostNodeServesOn if is_lost => return None);
+        is_lost.then(|| lost_node_message(NodeId(self.setup.node_info.node)))
+    }
+
+    /// Whether a node was drained or is lost.
+    pub fn is_gone(&self, node: NodeId) -> bool {
+        self.record_of(node).is_some_and(|record| record.state == MemberState::Gone)
+    }
+
+    /// The nodes whose lists may differ from this node's, with their addresses. A member that is not connected may
+    /// have been through a recovery without this node. If there has possibly been a recovery, the other members and
+    /// the lost nodes are also included until they are known to `agree`.
+    pub fn peers_to_compare_losses_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
+        let mut members = self.members();
+        let locked = self.locked();
+        let Some(registry) = locked.registry.as_deref() else { return BTreeMap::new() };
+        let NodeRecovery { losses, is_lost, .. } = &locked.recovery;
+        let may_have_recovered = *is_lost || registry.members().count() < registry.nodes.len();
+        members.retain(|node, _| {
+            let is_disconnected = !is_lost && !locked.connected.contains(node);
+            let may_disagree = may_have_recovered && !agree.contains(node);
+            is_disconnected || may_disagree
+        });
+        for node in losses.nodes.iter().map(|&node| NodeId(node)).filter(|node| !agree.contains(node)) {
+            let info = locked.gossiped.get(&node.0).or(registry.node(node.0).map(|record| &record.node_info));
+            let address = self.setup.listed.get(&node).or(info.map(|info| &info.address));
+            if let Some(address) = address {
+                members.insert(node, address.clone());
+            }
+        }
+        members.remove(&NodeId(self.setup.node_info.node));
+        members
     }
 }
