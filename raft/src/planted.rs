@@ -374,6 +374,10 @@ bugs! {
     CheckpointNotSynced: Transactions,
     /// A start treats a WAL stream that has lost its segments as a new one.
     LostWalTakenForNew: Store,
+    /// A compaction commits although a flush has cut one of its newer inputs, so deleted rows come back.
+    CutInputCommitted: Store,
+    /// A scan looks its prefix up in a filter under the wrong hash, and so skips SSTables that have its rows.
+    PrefixHashedWrongly: Store,
 }
 
 impl Bug {

@@ -8,6 +8,7 @@
 //! | [`now`], [`since`] and [`crate::clock`] read the system's clocks | they return the simulated time |
 //! | [`sleep`] and [`wait`] block | they advance the simulated time |
 //! | a [`Pool`] starts threads | it only queues tasks, which the simulator runs one by one |
+//! | [`preempt`] does nothing, because other threads run anyway | it may run other background work |
 //! | [`limit`] returns its argument | it may return less, so that small inputs reach the limit |
 //!
 //! In production, each of these calls costs one load of a thread-local flag.
@@ -26,6 +27,8 @@ pub trait Simulation {
     fn sleep(&self, duration: Duration);
     /// Takes over a new pool, whose tasks run only through [`Pool::run_next`].
     fn adopt(&self, pool: &Arc<Pool>);
+    /// May run other background work of the same process.
+    fn preempt(&self);
     /// Returns a limit from 1 to `usual`. Equal arguments must give equal results.
     fn limit(&self, usual: u64) -> u64;
 }
@@ -75,6 +78,11 @@ pub fn wait<T>(condition: &Condvar, guard: &mut MutexGuard<'_, T>, duration: Dur
     if if_simulated(|simulation| simulation.sleep(duration)).is_none() {
         condition.wait_for(guard, duration);
     }
+}
+
+/// Marks a point at which background work holds no lock, and what other threads do meanwhile matters.
+pub fn preempt() {
+    if_simulated(|simulation| simulation.preempt());
 }
 
 /// Returns the value of a size limit that is not part of any format, so that every value from 1 to `usual` is correct.

@@ -232,6 +232,7 @@ impl Tree {
             drop(list);
             let run = self.write_run(move |rows| write(&trimmed, rows))?;
             let bytes = disk_bytes(&run);
+            environment::preempt();
             self.add_run(run, bytes_min, Some(head))?;
             return Ok(bytes);
         }

@@ -136,6 +136,7 @@ impl Filter {
     pub(crate) fn may_have_prefix(&self, prefix: &[u8]) -> bool {
         // Such a key also starts with every shorter part of `prefix`, and the longest part says the most.
         let known = self.prefixes.select(prefix).next_back();
+        floe_raft::if_planted!(Bug::PrefixHashedWrongly if known.is_some() => return self.may_have(!hash_of_prefix(prefix)));
         known.is_none_or(|known| self.may_have(hash_of_prefix(known)))
     }
 

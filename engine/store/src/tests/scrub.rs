@@ -21,6 +21,8 @@ impl ManualEnvironment {
 }
 
 impl Simulation for ManualEnvironment {
+    fn preempt(&self) {}
+
     fn now(&self) -> Nanos {
         self.now.fetch_add(1, Ordering::Relaxed)
     }

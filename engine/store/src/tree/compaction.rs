@@ -82,6 +82,7 @@ impl CompactionJob {
             let slice = self.write_slice(tree, start.clone(), SLICE_TABLES * tree.limiter.table_bytes())?;
             debug_assert!(slice.end > start, "a slice from {start:?} to {:?} makes no progress", slice.end);
             output_bytes += disk_bytes(&slice.output);
+            environment::preempt();
             if !self.commit(tree, slice.output, &slice.end)? {
                 break;
             }
@@ -170,7 +171,10 @@ impl CompactionJob {
         let tables = tree.tables();
         // If a flush has cut or dropped an input, the output may contain deleted rows and must be discarded.
         let listed = BTreeSet::from_iter(tables.extents().map(|extent| extent.id));
-        if self.inputs.iter().flatten().any(|extent| !listed.contains(&extent.id)) {
+        let is_intact = |run: &Run| run.iter().all(|extent| listed.contains(&extent.id));
+        let mut is_outdated = !self.inputs.iter().all(is_intact);
+        if_planted!(Bug::CutInputCommitted if is_outdated && self.inputs.last().is_some_and(is_intact) => is_outdated = false);
+        if is_outdated {
             return Ok(false);
         }
 

@@ -71,13 +71,14 @@ pub(crate) fn open(
     }
 
     let reports = disk.machine_files.clone();
+    let overlap = disk.overlap.clone();
     disk.with_store_faults(|disk| {
         if has_faults && random.percent(5) {
             disk.store_files.fail_soon();
         }
         disk.with_data_directory(|_, _| {
             let mut open = OpenDirectory::lock(&root)?;
-            let mut store = RunningStore::open(&root, context, plan, &reports, random)?;
+            let mut store = RunningStore::open(&root, context, plan, &reports, &overlap, random)?;
             let peers = peers::read(&root)?;
             open.check_machine(LSM_KIND)?;
             let copy = notes::read(&root, REGISTRY_COPY)?;
@@ -155,7 +156,7 @@ impl World {
             return;
         };
         let metrics = Vec::from_iter(cores.iter().map(|core| core.metrics.clone()));
-        let background = store.as_ref().map(|store| &store.background);
+        let background = store.as_ref().map(|store| &*store.background);
         directory.open.finish_start(background, &metrics).expect("no fault is injected");
     }
 

@@ -31,6 +31,7 @@ pub use crash::Crash;
 use crate::world::content::{Content, SECTOR, SECTOR_U64, encoded};
 use crate::world::corruption::FrameLog;
 use crate::world::machine::MachineFiles;
+use crate::world::store::Overlap;
 use crate::world::store::StoreFiles;
 use bytes::Bytes;
 use floe_checker::random::Random;
@@ -232,6 +233,8 @@ pub struct Disk {
     pub store_files: StoreFiles,
     /// What those were at an earlier start.
     pub(crate) older_store_files: Option<StoreFiles>,
+    /// The store's work that may interrupt its other work.
+    pub(crate) overlap: Overlap,
     /// The files of the node's other state machines.
     pub machine_files: MachineFiles,
     /// Every snapshot that was serialized in memory, by the name of its file. The checks use this for snapshots that
@@ -269,6 +272,7 @@ impl Disk {
             corrupted_inodes: BTreeSet::new(),
             has_lost_files: false,
             store_files: StoreFiles::default(),
+            overlap: Overlap::default(),
             older_store_files: None,
             machine_files: MachineFiles::default(),
             serialized: BTreeMap::new(),
@@ -326,7 +330,7 @@ impl Disk {
     /// Runs work during which the store's file calls fail as the profile says.
     pub(crate) fn with_store_faults<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         self.store_files.begin_faults(&self.profile);
-        let result = work(self);
+        let result = self.overlap.clone().during(|| work(self));
         self.errors += self.store_files.end_faults();
         result
     }

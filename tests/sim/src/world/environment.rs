@@ -50,6 +50,10 @@ impl Simulation for Environment {
         self.pools.lock().expect("the lock is not poisoned").push(pool.clone());
     }
 
+    fn preempt(&self) {
+        crate::world::store::Overlap::preempt();
+    }
+
     /// One seed in four keeps a limit. The others shrink it to any order of magnitude.
     fn limit(&self, usual: u64) -> u64 {
         let mut random = Random::new(self.seed ^ usual.rotate_left(32));

@@ -8,6 +8,7 @@
 //! | `file_system` | its file calls, which fail when the node's disk does |
 //! | `inodes` | what those calls have written, and how much of it survives a power failure |
 //! | `tampering` | deletes, corrupts and replaces its files while it is down |
+//! | `overlap` | runs flushes and compactions in the middle of each other |
 //! | `checked` | compares each replica's results and rows with those of a memory store |
 //!
 //! The store's threads become events. Each `Event::Background` runs one queued task or one compaction step, chosen at
@@ -18,12 +19,14 @@
 mod checked;
 mod file_system;
 mod inodes;
+mod overlap;
 mod tampering;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use checked::tree_of;
 pub use file_system::StoreFiles;
+pub(crate) use overlap::Overlap;
 
 use crate::plan::RunPlan;
 use crate::world::World;
@@ -80,7 +83,7 @@ impl StoreContext {
 /// The store of a running process.
 pub struct RunningStore {
     pub(crate) machines: MachineFactory,
-    pub(crate) background: BackgroundGuard,
+    pub(crate) background: Arc<BackgroundGuard>,
     periodic_check: Box<dyn Fn() -> SpaceNeeds>,
     pools: Vec<Arc<Pool>>,
     random: Random,
@@ -93,16 +96,19 @@ impl RunningStore {
         context: &StoreContext,
         plan: &RunPlan,
         reports: &MachineFiles,
+        overlap: &Overlap,
         mut random: Random,
     ) -> io::Result<Self> {
         let (settings, compaction) = draw_settings(plan, &mut random);
         let opened = Stores::open_with(dir, &settings, 0);
         let pools = context.environment.take_pools();
         let (stores, background) = opened?;
+        let background = Arc::new(background);
+        overlap.begin(&background, Random::new(random.next_u64()));
         stores.tune(&settings, compaction);
         stores.scrub_every(Duration::from_secs(*random.pick(&[2, 20])));
         Ok(Self {
-            machines: CheckedStore::factory(stores, &context.models, reports),
+            machines: CheckedStore::factory(stores, &context.models, reports, overlap),
             periodic_check: Box::new(background.needs()),
             background,
             pools,
@@ -153,7 +159,7 @@ fn draw_settings(plan: &RunPlan, random: &mut Random) -> (LsmSettings, Compactio
         table_bytes: *random.pick(&[256, 4 << 10, 64 << 10]),
         threads: 0,
         compression: *random.pick(&[Compression::None, Compression::Lz4]),
-        key_version_bytes: *random.pick(&[0, 0, 1]),
+        key_version_bytes: *random.pick(&[0, 1]),
     };
     (settings, compaction)
 }

@@ -16,17 +16,26 @@ pub(super) struct Keys {
 
 impl Keys {
     /// Spreads `count` keys evenly over the key space. In every second shard, the first key is the start of its
-    /// range.
+    /// range. Within a shard, up to three keys differ only in their last byte, like the versions of a database's row.
     pub(super) fn spread(count: u32, shards: &[Descriptor]) -> Self {
         let map = ShardMap::new(shards.to_vec());
         let mut keys: Vec<(Bytes, ShardId)> = Vec::new();
+        let mut shared_prefix = None;
         for number in 0..count {
-            let prefix = (u64::from(number) * 65_536 / u64::from(count)) as u16;
-            let name = [&prefix.to_be_bytes()[..], format!("k{number}").as_bytes()].concat();
-            let Descriptor { shard, range, .. } = map.locate(&name).expect("the shards cover every key");
+            let position = (u64::from(number) * 65_536 / u64::from(count)) as u16;
+            let own_prefix = [&position.to_be_bytes()[..], format!("k{number}/").as_bytes()].concat();
+            let Descriptor { shard, range, .. } =
+                map.locate(&own_prefix).expect("the shards cover every key");
             let is_first = keys.last().is_none_or(|(_, before)| before != shard);
-            let is_boundary = is_first && shard.0.is_multiple_of(2);
-            keys.push((if is_boundary { range.start.clone() } else { name.into() }, *shard));
+            if is_first || number.is_multiple_of(3) {
+                shared_prefix = None;
+            }
+            let name = if is_first && shard.0.is_multiple_of(2) {
+                range.start.clone()
+            } else {
+                [shared_prefix.get_or_insert(own_prefix), &[b'0' + (number % 3) as u8][..]].concat().into()
+            };
+            keys.push((name, *shard));
         }
         Self { initial_map: map.clone(), map, keys }
     }
@@ -78,13 +87,22 @@ impl Keys {
         from as u32..(from + self.keys[from..].iter().take_while(is_in).count()) as u32
     }
 
+    /// The range of the keys that differ from this one only in their last byte, if it is not a shard's boundary.
+    pub(super) fn prefix_range(&self, key: u32) -> Option<KeyRange> {
+        let name = &self.keys[key as usize].0;
+        let stem = name[..name.len() - 1].strip_suffix(b"/").filter(|stem| stem.len() > 2)?;
+        Some(KeyRange { start: [stem, b"/"].concat().into(), end: [stem, b"0"].concat().into() })
+    }
+
     /// Draws a range bound that separates the key `at` from the previous key.
     pub(super) fn bound(&self, random: &mut Random, at: u32) -> Bytes {
         let at = at as usize;
         let next = self.keys.get(at).map(|(name, _)| name);
         let after_previous = self.keys[..at].last().map(|(before, _)| successor(before));
-        // No two keys share their first two bytes, so this prefix sorts after the previous key.
-        let bounds = [next.cloned(), next.map(|name| name.slice(..2)), after_previous];
+        let short = next
+            .map(|name| name.slice(..2))
+            .filter(|short| after_previous.as_ref().is_none_or(|low| short >= low));
+        let bounds = [next.cloned(), short, after_previous];
         let bounds: Vec<Bytes> = bounds.into_iter().flatten().collect();
         random.pick(&bounds).clone()
     }

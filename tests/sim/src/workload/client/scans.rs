@@ -52,7 +52,9 @@ impl Clients {
         let end = if is_open[1] { Bytes::new() } else { end.max(successor(&start)) };
         let limit = self.random.between(u64::from(is_open != [false; 2]), 6) as u32;
         let reverse = self.random.percent(40);
-        let range = KeyRange { start, end };
+        // A scan of one prefix can skip SSTables by their prefix filters.
+        let of_prefix = self.keys.prefix_range(key).filter(|_| self.random.percent(25));
+        let range = of_prefix.unwrap_or(KeyRange { start, end });
         let max = Duration::from_millis(150);
         let page = Page {
             shard: self.keys.first_shard(&range, reverse),

@@ -8,6 +8,7 @@
 //! A model is not shrunk by a split, because both halves continue from the same hash. Only the rows within the shard's
 //! range are compared.
 
+use super::Overlap;
 use crate::workload::transactions::expiry::rows_of;
 use crate::workload::transactions::workload::scan;
 use crate::world::machine::{Applied, MachineFiles, OpenedFiles};
@@ -56,19 +57,26 @@ pub(super) struct CheckedStore {
     models: Models,
     /// Where the applied commands are reported to the checkers of transactions.
     reports: Arc<OpenedFiles>,
+    overlap: Overlap,
     /// Whether the rows have been compared since they were last replaced.
     is_compared: bool,
 }
 
 impl CheckedStore {
-    pub(super) fn factory(stores: Arc<Stores>, models: &Models, files: &MachineFiles) -> MachineFactory {
+    pub(super) fn factory(
+        stores: Arc<Stores>,
+        models: &Models,
+        files: &MachineFiles,
+        overlap: &Overlap,
+    ) -> MachineFactory {
+        let overlap = overlap.clone();
         let models = models.clone();
         let reports = files.open(u64::MAX);
         Arc::new(move |shard| {
             let store = Box::new(LsmStore::new(shard, &stores));
             let models = models.clone();
             let reports = reports.clone();
-            Box::new(Self { shard, store, models, reports, is_compared: true })
+            Box::new(Self { shard, store, models, reports, overlap: overlap.clone(), is_compared: true })
         })
     }
 
@@ -138,7 +146,14 @@ impl StateMachine for CheckedStore {
         let store = self.store.split(shard, range)?;
         let models = self.models.clone();
         let reports = self.reports.clone();
-        Some(Box::new(Self { shard, store, models, reports, is_compared: false }))
+        Some(Box::new(Self {
+            shard,
+            store,
+            models,
+            reports,
+            overlap: self.overlap.clone(),
+            is_compared: false,
+        }))
     }
 
     fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
@@ -152,6 +167,14 @@ impl StateMachine for CheckedStore {
         self.models.insert(self.store.state_hash(), model);
         self.is_compared = false;
         Ok(())
+    }
+
+    fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.store.flush(head).map(|flush| self.overlap.register(flush))
+    }
+
+    fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
+        self.store.flush_with(head, results).map(|flush| self.overlap.register(flush))
     }
 
     // The other methods only forward.
@@ -190,10 +213,6 @@ impl StateMachine for CheckedStore {
 
     fn has_files(&self) -> bool {
         self.store.has_files()
-    }
-
-    fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
-        self.store.flush(head)
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
@@ -258,10 +277,6 @@ impl StateMachine for CheckedStore {
 
     fn reply(&self) -> Bytes {
         self.store.reply()
-    }
-
-    fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
-        self.store.flush_with(head, results)
     }
 
     fn takes_long_results(&self) -> bool {
