@@ -190,7 +190,7 @@ fn wals_of_64_cores_stay_below_the_disk_limit_without_delaying_lone_writes() -> 
 }
 
 #[test]
-#[ignore = "takes minutes: .ci/nightly runs it"]
+#[ignore = "takes minutes: .ci/large runs it"]
 fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Outcome {
     let mut plan = RunPlan { distance_ns_max: 2 * MS, ..with_long_timeouts(plan(100, 1, 10_000)) };
     plan.load.keys = 200;

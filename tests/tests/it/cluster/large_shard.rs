@@ -77,7 +77,7 @@ fn corrupt_all_tables(cluster: &Cluster, node: u64) {
 
 /// `LARGE_SHARD_MIB` sets the size. The log memory is an eighth of it, as it is by default for 4 GiB.
 #[test]
-#[ignore = "takes minutes, and up to 40 GB of disk space: .ci/nightly runs it"]
+#[ignore = "takes minutes, and up to 40 GB of disk space: .ci/large runs it"]
 fn large_shard_moves_and_is_repaired_under_load() {
     let mib: u64 = std::env::var("LARGE_SHARD_MIB").map_or(4096, |text| text.parse().unwrap());
     let cluster = start_cluster(4, |node| {

@@ -1,5 +1,5 @@
 //! Tests three processes with many shards through kills, upgrades and stalled disks. The tests have time limits, so
-//! they need a release build and an idle machine. Each prints its measurements. `.ci/nightly` runs them:
+//! they need a release build and an idle machine. Each prints its measurements. `.ci/large` runs them:
 //!
 //! ```text
 //! cargo build --release -p floe

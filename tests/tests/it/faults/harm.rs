@@ -3,7 +3,7 @@
 //! and how (`files.rs`). It does not determine how threads interleave, so reproducing a failure may take several runs.
 //!
 //! Each seed begins with transient and persistent I/O errors, which must not cause any replica to be replaced. The
-//! caller also follows a watch and writes rows that expire. The nightly run tries many seeds:
+//! caller also follows a watch and writes rows that expire. `.ci/large` tries many seeds:
 //!
 //! ```sh
 //! HARM_SEEDS=0..200 HARM_JOBS=4 cargo test --workspace --test it harm::

@@ -1,6 +1,6 @@
 //! Checks that no request and no number of clients makes a node exceed `memory_bytes`.
 //!
-//! `cargo test` runs one seed of the property test, and the nightly run more:
+//! `cargo test` runs one seed of the property test, and `.ci/large` more:
 //!
 //! ```sh
 //! MEMORY_SEEDS=0..10 cargo test --workspace --test it memory::

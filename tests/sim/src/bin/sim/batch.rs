@@ -15,6 +15,7 @@ use std::time::Instant;
 /// How many extra seeds run between two checks of the coverage. They are chosen from the next `TOP_UP_AMONG` seeds.
 const TOP_UP_SEEDS: u64 = 20;
 const TOP_UP_AMONG: usize = 10_000;
+const SEEDS_PER_TIME_CHECK: u64 = 20;
 
 /// Totals over many runs.
 #[derive(Default)]
@@ -144,12 +145,18 @@ impl Totals {
 pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let started = Instant::now();
     let mut totals = Totals::default();
-    totals.run(options, (from..to).map(|seed| options.overrides.plan(seed)).collect(), started);
+    let step = if options.seconds.is_some() { SEEDS_PER_TIME_CHECK } else { to - from };
+    let mut next = from;
+    while next < to && !options.is_out_of_time(started) {
+        let end = to.min(next + step);
+        totals.run(options, (next..end).map(|seed| options.overrides.plan(seed)).collect(), started);
+        next = end;
+    }
     if options.hashes {
         return if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let hits_min = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
-    let rare = totals.fill_coverage_gaps(options, hits_min, to, started);
+    let hits_min = options.coverage.unwrap_or(u64::from(next - from >= coverage::BATCH_MIN));
+    let rare = totals.fill_coverage_gaps(options, hits_min, next, started);
     eprintln!();
     let elapsed = started.elapsed().as_secs_f64();
     let cpu = cpu_seconds();

@@ -17,7 +17,7 @@ const FAILURES_PRINTED_MAX: usize = 20;
 /// Runs the scenarios `from..to`.
 pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let started = Instant::now();
-    let count = to - from;
+    let mut count = to - from;
     let overrides = options.overrides.clone();
     let results = run_all(options.jobs, (from..to).map(move |seed| overrides.run_of(seed, false)));
     let mut totals = Counts::new();
@@ -39,6 +39,10 @@ pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
         }
         if done % PROGRESS_EVERY == 0 {
             progress(done, count, failed, started);
+        }
+        if options.is_out_of_time(started) {
+            count = done;
+            break;
         }
     }
     if !options.hashes {

@@ -43,6 +43,9 @@ struct Options {
     /// Run the seeds `A..B`, excluding B.
     #[arg(long, value_parser = parse_range)]
     seeds: Option<(u64, u64)>,
+    /// Stop after about this many seconds, even if some of those seeds have not run.
+    #[arg(long, requires = "seeds", conflicts_with = "twice")]
+    seconds: Option<u64>,
     /// Shrink this seed's failing run by removing faults, operations and clients while the same check still fails.
     #[arg(long, conflicts_with_all = ["seed", "seeds", "planted"])]
     minimise: Option<u64>,
@@ -182,10 +185,15 @@ fn commit() -> Option<String> {
         output.ok().filter(|output| output.status.success())
     };
     let head = String::from_utf8(git(&["rev-parse", "--short=12", "HEAD"])?.stdout).ok()?;
-    // The nightly run updates its record while it runs seeds.
-    let is_clean =
-        git(&["diff", "--quiet", "HEAD", "--", ":/", ":(top,exclude).ci/nightly-passed"]).is_some();
+    let is_clean = git(&["diff", "--quiet", "HEAD", "--", ":/"]).is_some();
     Some(format!("{}{}", head.trim(), if is_clean { "" } else { " with changes" }))
+}
+
+impl Options {
+    /// Whether the time that `--seconds` allows has passed.
+    fn is_out_of_time(&self, started: std::time::Instant) -> bool {
+        self.seconds.is_some_and(|seconds| started.elapsed().as_secs() >= seconds)
+    }
 }
 
 fn main() -> ExitCode {
