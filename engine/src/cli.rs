@@ -10,3 +10,4 @@ pub mod records;
 pub mod rows;
 #[allow(unsafe_code, reason = "the standard library can't wait for a signal")]
 pub mod signals;
+pub mod units;

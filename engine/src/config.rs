@@ -21,6 +21,8 @@ pub use floe_wal::WalSettings;
 pub use settings::{Setting, Settings};
 pub(crate) use table::CORES_MAX;
 pub use value::Unit;
+#[cfg(feature = "cli")]
+pub(crate) use value::{parse_duration, parse_size};
 
 use floe_core::boot_record::Founding;
 use floe_raft::ConfigError;

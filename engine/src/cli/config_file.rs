@@ -145,7 +145,7 @@ fn section_and_key(setting: &Setting) -> (&str, &str) {
 pub fn explain_settings(settings: &Settings) -> String {
     let mut out = String::from(
         "# Configuration of a Floe node. A setting that is left out has its default.\n\
-         # Durations: \"150ms\", \"10s\" (ns, us, ms, s). Sizes: a number of bytes, or \"64 MiB\" (KiB, MiB, GiB).\n\
+         # Durations: \"150ms\", \"7d\" (ns, us, ms, s, m, h, d). Sizes: bytes, or \"64 MiB\" (KiB, MiB, GiB).\n\
          # `floe tune set` changes the settings that may change while running.\n\n",
     );
     out += "# Addresses of a running cluster that this node joins. With them, the node needs no `members`.\n";

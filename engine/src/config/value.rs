@@ -15,9 +15,9 @@ const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB"
 /// Why a text is not a valid value for a setting. Most variants name the kind of value that was expected, and hold
 /// the text.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ValueError {
+pub(crate) enum ValueError {
     #[error(
-        "`{0}` is not a valid duration: write a whole number and a unit, such as \"150ms\" (ns, us, ms, s)"
+        "`{0}` is not a valid duration: write a number and a unit, such as \"150ms\" (ns, us, ms, s, m, h, d)"
     )]
     Duration(String),
     #[error(
@@ -52,7 +52,7 @@ pub enum Unit {
     Count,
     /// A size: `4096`, `64 MiB` (KiB, MiB, GiB).
     Bytes,
-    /// A duration: `150ms` (ns, us, ms, s), or `never`.
+    /// A duration: `150ms` or `7d` (ns, us, ms, s, m, h, d), or `never`.
     Time,
     /// `true` or `false`.
     Switch,
@@ -63,15 +63,10 @@ pub enum Unit {
 impl Unit {
     /// Parses a number in this unit. Durations are returned in nanoseconds, and `never` is `u64::MAX`.
     fn parse(self, text: &str) -> Result<u64, ValueError> {
-        let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-        let scaled = |units: &[(&str, u64)]| {
-            let (_, scale) = units.iter().find(|(name, _)| *name == unit.trim())?;
-            digits.parse::<u64>().ok()?.checked_mul(*scale)
-        };
         match self {
             Self::Time if text == "never" => Ok(u64::MAX),
-            Self::Time => scaled(&TIME_UNITS).ok_or_else(|| ValueError::Duration(text.into())),
-            Self::Bytes => scaled(&SIZE_UNITS).ok_or_else(|| ValueError::Size(text.into())),
+            Self::Time => parse_duration(text).map(nanos),
+            Self::Bytes => parse_size(text),
             _ => text.parse().map_err(|_| ValueError::Integer(text.into())),
         }
     }
@@ -88,6 +83,19 @@ impl Unit {
         let (unit, scale) = fits.expect("every number is a multiple of 1");
         format!("{}{space}{unit}", number / scale).trim_end().into()
     }
+}
+
+/// Parses a duration with a unit, such as `150ms`, `1.5h` or `7d`.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, ValueError> {
+    humantime::parse_duration(text).map_err(|_| ValueError::Duration(text.into()))
+}
+
+/// Parses a number of bytes, or a size with a unit, such as `64 MiB`.
+pub(crate) fn parse_size(text: &str) -> Result<u64, ValueError> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let scale = SIZE_UNITS.iter().find(|(name, _)| *name == unit.trim());
+    let bytes = scale.and_then(|(_, scale)| digits.parse::<u64>().ok()?.checked_mul(*scale));
+    bytes.ok_or_else(|| ValueError::Size(text.into()))
 }
 
 /// Converts a duration to nanoseconds, saturating at `u64::MAX`.

@@ -22,8 +22,8 @@ pub struct Cluster {
     )]
     pub endpoints: Vec<String>,
     /// Give up on a request after this many seconds.
-    #[arg(long, default_value_t = 10.0, value_parser = parse_seconds, value_name = "SECONDS")]
-    pub timeout: f64,
+    #[arg(long, default_value = "10", value_parser = parse_timeout, value_name = "SECONDS")]
+    pub timeout: Duration,
     /// For TLS: the file with the CA that issued the nodes' certificates.
     #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
     ca: Option<OsString>,
@@ -47,14 +47,15 @@ fn parse_endpoint(text: &str) -> Result<String, String> {
     }
 }
 
-pub fn parse_seconds(text: &str) -> Result<f64, String> {
-    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.001..=3600.0).contains(seconds));
-    seconds.ok_or_else(|| "must be 0.001 to 3600 seconds".into())
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = floe::cli::units::seconds(text)?;
+    let is_valid = (Duration::from_millis(1)..=Duration::from_hours(1)).contains(&timeout);
+    is_valid.then_some(timeout).ok_or_else(|| "must be 0.001 to 3600 seconds".into())
 }
 
 impl Cluster {
     pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs_f64(self.timeout)
+        self.timeout
     }
 
     /// The endpoints given on the command line or in the environment. Fails if there are none.

@@ -26,8 +26,8 @@ pub struct CheckArgs {
     #[arg(long)]
     no_repair: bool,
     /// Limit each node to reading this many MiB of rows per second.
-    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
-    rate: Option<u32>,
+    #[arg(long, value_name = "MIB", value_parser = parse_rate)]
+    rate: Option<u64>,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -37,7 +37,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let mut options = CheckOptions::default();
     options.shards = args.shards.iter().copied().map(ShardId).collect();
     options.repair = !args.no_repair;
-    options.bytes_per_second = u64::from(args.rate.unwrap_or(0)) << 20;
+    options.bytes_per_second = args.rate.unwrap_or(0);
     let admin = args.cluster.admin_client()?.admin();
     let mut spinner = Spinner::new();
     let report = admin.check_blocking(&options, move |progress| spinner.show(progress))?;
@@ -74,4 +74,8 @@ fn json(report: &CheckReport) -> Value {
         json!({ "shard": finding.shard, "node": finding.node, "kind": kind, "reason": finding.reason })
     });
     json!({ "shards": report.shards, "rows": report.rows, "bytes": report.bytes, "findings": Vec::from_iter(findings) })
+}
+
+fn parse_rate(text: &str) -> Result<u64, String> {
+    Some(floe::cli::units::mebibytes(text)?).filter(|rate| *rate > 0).ok_or_else(|| "must not be 0".into())
 }

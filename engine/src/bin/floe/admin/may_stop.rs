@@ -28,8 +28,8 @@ pub struct MayStopArgs {
     #[arg(value_name = "NODE")]
     nodes: Vec<u64>,
     /// Keep checking for up to this many seconds until the nodes may stop.
-    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
-    wait: u64,
+    #[arg(long, default_value = "0", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    wait: Duration,
 }
 
 pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
@@ -56,9 +56,7 @@ pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
     let began = Instant::now();
     let message = poll_until(|| {
         Ok(match check() {
-            Err(Failure::Negative(why) | Failure::Error(why))
-                if began.elapsed() < Duration::from_secs(args.wait) =>
-            {
+            Err(Failure::Negative(why) | Failure::Error(why)) if began.elapsed() < args.wait => {
                 ControlFlow::Continue(why)
             }
             result => ControlFlow::Break(result),

@@ -84,12 +84,13 @@ pub struct ExplainArgs {
 #[derive(Clone, Copy)]
 struct SplitSize(Option<u64>);
 
-fn parse_split_size(text: &str) -> Result<SplitSize, &'static str> {
+fn parse_split_size(text: &str) -> Result<SplitSize, String> {
     if text == "auto" {
         return Ok(SplitSize(None));
     }
-    let mib: u32 = text.parse().map_err(|_| "expected a number of MiB, or auto")?;
-    Ok(SplitSize(Some(u64::from(mib) << 20)))
+    floe::cli::units::mebibytes(text)
+        .map(|bytes| SplitSize(Some(bytes)))
+        .map_err(|why| format!("{why}, or auto"))
 }
 
 /// Shows and changes the cluster's automatic rebalancing and splitting. These settings apply to all nodes, and survive
@@ -108,14 +109,14 @@ pub struct BalanceArgs {
     #[arg(long)]
     replication: Option<u32>,
     /// Replace a node's replicas once it has been unresponsive for this long.
-    #[arg(long, value_name = "SECONDS")]
-    dead_after: Option<u64>,
+    #[arg(long, value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    dead_after: Option<Duration>,
     /// Maximum concurrent moves per node, outgoing and incoming: 1 to 64 each.
     #[arg(long)]
     moves_per_node: Option<u32>,
     /// The average rate at which a node sends, and receives, data for moves.
-    #[arg(long, value_name = "MIB_PER_SECOND")]
-    move_rate: Option<u32>,
+    #[arg(long, value_parser = floe::cli::units::mebibytes, value_name = "MIB_PER_SECOND")]
+    move_rate: Option<u64>,
     /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never; auto = between 512 MiB and
     /// 4 GiB, growing with the data per node.
     #[arg(long, value_name = "MIB", value_parser = parse_split_size)]
@@ -124,7 +125,7 @@ pub struct BalanceArgs {
     #[arg(long, value_name = "REQUESTS_PER_SECOND")]
     split_load: Option<u32>,
     /// Merge small, idle adjacent shards after this long; 0 = never. Manually created boundaries are kept.
-    #[arg(long, value_name = "SECONDS", conflicts_with = "dry_run")]
+    #[arg(long, value_parser = floe::cli::units::whole_seconds, value_name = "SECONDS", conflicts_with = "dry_run")]
     merge_after: Option<u32>,
     /// Only show the first moves that `--mode full` would start now.
     #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate", "split_size", "split_load"])]
@@ -323,10 +324,9 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
         Some(Mode::Full) => Balance::Full,
     };
     policy.replication = args.replication.unwrap_or(policy.replication);
-    policy.dead_after = args.dead_after.map_or(policy.dead_after, Duration::from_secs);
+    policy.dead_after = args.dead_after.unwrap_or(policy.dead_after);
     policy.moves_per_node = args.moves_per_node.unwrap_or(policy.moves_per_node);
-    policy.move_bytes_per_second =
-        args.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
+    policy.move_bytes_per_second = args.move_rate.unwrap_or(policy.move_bytes_per_second);
     if let Some(SplitSize(bytes)) = args.split_size {
         policy.set_split_bytes(bytes);
     }

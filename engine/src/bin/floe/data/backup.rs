@@ -22,8 +22,8 @@ struct CommonArgs {
     #[arg(long)]
     prefix: Option<OsString>,
     /// Give up when a node or shard has been unavailable for this many seconds.
-    #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
-    patience: u64,
+    #[arg(long, default_value = "3600", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    patience: Duration,
 }
 
 /// Writes a consistent backup of the running cluster to a new directory.
@@ -103,7 +103,7 @@ impl CommonArgs {
         let mut options = Options::default();
         options.range =
             RangeArgs { prefix: self.prefix.clone(), ..RangeArgs::default() }.parse_unchecked()?;
-        options.patience = Duration::from_secs(self.patience);
+        options.patience = self.patience;
         Ok(options)
     }
 

@@ -61,8 +61,8 @@ pub struct ExportArgs {
     #[arg(long, value_name = "BYTES", requires = "output")]
     append: Option<u64>,
     /// Give up when rows can't be read for this many seconds.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    patience: u64,
+    #[arg(long, default_value = "60", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    patience: Duration,
     /// Read each shard from any reachable replica, however far behind it is. This needs neither a leader nor a
     /// majority, so it can rescue data from surviving nodes. Acknowledged writes may be missing.
     #[arg(long)]
@@ -129,7 +129,7 @@ fn write_rows(
     }
 
     let mut pages = client.pages(ScanOptions::range(progress.start.clone(), progress.end.clone()));
-    let retry_timeout = Duration::from_secs(args.patience);
+    let retry_timeout = args.patience;
     while let Some(rows) = read_page(&mut pages, retry_timeout, interrupt)? {
         let rows = rows.map_err(|error| {
             if is_transient(&error) {

@@ -103,11 +103,11 @@ pub struct ImportArgs {
     #[arg(long, value_name = "FIELD", conflicts_with = "comment")]
     rows: Option<String>,
     /// Maximum MiB of unacknowledged rows. They are held in memory, some of them twice.
-    #[arg(long, default_value_t = 16, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=32))]
-    window: u32,
+    #[arg(long, default_value = "16", value_name = "MIB", value_parser = parse_window)]
+    window: usize,
     /// Give up when a row can't be written for this many seconds.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    patience: u64,
+    #[arg(long, default_value = "60", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    patience: Duration,
     /// Start from the first row, even if an earlier import can be resumed.
     #[arg(long)]
     restart: bool,
@@ -139,6 +139,14 @@ impl ImportArgs {
     }
 }
 
+fn parse_window(text: &str) -> Result<usize, String> {
+    let bytes = floe::cli::units::mebibytes(text)?;
+    (1 << 20..=32 << 20)
+        .contains(&bytes)
+        .then_some(bytes as usize)
+        .ok_or_else(|| "must be 1 to 32 MiB".into())
+}
+
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let name = args.file.display();
     let bar = ProgressBar::no_length().with_style(style("{bytes} {bytes_per_sec} {msg}"));
@@ -155,8 +163,8 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
 
     let client = args.cluster.client()?;
-    let lanes = Lanes::new(client.clone(), Duration::from_secs(args.patience));
-    let mut loader = Loader::new(lanes, (args.window as usize) << 20, bar, choose_progress_file(&args));
+    let lanes = Lanes::new(client.clone(), args.patience);
+    let mut loader = Loader::new(lanes, args.window, bar, choose_progress_file(&args));
     if !resume(&args, &parser, &client, &mut loader, &mut records)? {
         loader.bar.reset();
         records = parser.records(args.source(&loader.bar)?.text);

@@ -51,12 +51,7 @@ pub struct TtlArgs {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let units = [('s', 1.0), ('m', 60.0), ('h', 3600.0), ('d', 86_400.0)];
-    let seconds =
-        units.into_iter().find_map(|(unit, each)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * each));
-    let valid = seconds
-        .filter(|seconds| *seconds >= 1.0)
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let valid = floe::cli::units::duration(text).ok().filter(|ttl| ttl.as_secs() >= 1);
     valid.ok_or("write at least 1 s as a number and a unit, such as 90s, 30m, 12h or 7d".into())
 }
 

@@ -4,7 +4,7 @@ mod probe;
 
 use self::probe::Probe;
 use crate::Failure;
-use crate::cluster::{Cluster, parse_seconds};
+use crate::cluster::{Cluster, parse_timeout};
 use crate::interrupt::Interrupt;
 use crate::key_range::{EmptyBound, RangeArgs};
 use clap::Args;
@@ -41,8 +41,8 @@ pub struct WatchArgs {
     #[arg(long)]
     once: bool,
     /// Fail when a shard has been unresponsive for this long.
-    #[arg(long, default_value = "60", value_parser = parse_seconds, value_name = "SECONDS")]
-    patience: f64,
+    #[arg(long, default_value = "60", value_parser = parse_timeout, value_name = "SECONDS")]
+    patience: Duration,
 }
 
 pub fn run(args: WatchArgs) -> Result<(), Failure> {
@@ -50,7 +50,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
     let cursor = args.resume.as_deref().map(read_cursor).transpose()?;
     let interrupt = Interrupt::catch(Some(GRACE)).map_err(|error| format!("can't catch signals: {error}"))?;
     exit_when_reader_closes()?;
-    let timeout = Duration::from_secs_f64(args.patience);
+    let timeout = args.patience;
     let client = args.cluster.client()?.with_timeout(timeout);
     let probe = Probe::start(&client, range.clone(), timeout)?;
 
@@ -65,7 +65,10 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
     while let Ok(Some(event)) = interrupt.wait(probe.guard(stream.next())) {
         let event = event.map_err(|error| {
             if error.is_retryable() {
-                format!("a shard was unresponsive for {} s: {error}; see `floe status`", args.patience)
+                format!(
+                    "a shard was unresponsive for {} s: {error}; see `floe status`",
+                    args.patience.as_secs_f64()
+                )
             } else {
                 error.to_string()
             }

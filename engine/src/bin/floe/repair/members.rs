@@ -73,8 +73,8 @@ struct MembersArgs {
     #[arg(value_parser = parse_node_id)]
     node: u64,
     /// Give up after this many seconds without progress.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    patience: u64,
+    #[arg(long, default_value = "60", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
+    patience: Duration,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -323,7 +323,7 @@ impl<'a> Reconciler<'a> {
                 counted_are(left, "shard"),
                 self.describe_down_nodes()
             );
-            if progressed_at.elapsed() > Duration::from_secs(self.args.patience) {
+            if progressed_at.elapsed() > self.args.patience {
                 return Err(format!(
                     "{obstacle}. Run the same command again to continue; `floe status` shows the progress"
                 ));
@@ -464,7 +464,7 @@ impl<'a> Reconciler<'a> {
                 "node {id} at {address} must be running, and must accept a new directory for node {}: {reason}",
                 self.args.node
             );
-            if begun.elapsed() > Duration::from_secs(self.args.patience) {
+            if begun.elapsed() > self.args.patience {
                 return Err(format!("{reason}. When it runs, run the same command again to continue"));
             }
             if reported_at.elapsed() > REPORT_AFTER {
