@@ -157,11 +157,11 @@ pub use floe_shard::request::{
 };
 pub use floe_shard::transaction::TRANSACTION_BYTES_MAX;
 pub use floe_shard::{
-    ADDITIONS_MAX, BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX,
-    Mutation, NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch, state_machine,
+    ADDITIONS_MAX, BATCH_BYTES_MAX, CommandError, Data, Epoch, KEY_BYTES_MAX, Mutation, NodeId, ReplicaPlace,
+    ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch, state_machine,
 };
 pub use hdrhistogram::Histogram;
 
-/// The types that cores use to respond with a [`state_machine::QueryResult`].
+// These appear in the signatures of `state_machine`, but applications have no need to name them here.
 #[doc(hidden)]
-pub use floe_shard::{Answer, Rejection, Rest, StateView};
+pub use floe_shard::{Answer, BadDescriptor, DumpHead, Rejection, Rest, StateView};

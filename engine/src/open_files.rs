@@ -1,10 +1,11 @@
 //! File descriptor limits: how many descriptors a node needs, and what happens when the process runs out.
 //!
 //! A node treats running out of descriptors like a full disk: opening WAL files, snapshots and connections waits
-//! and retries. The condition is logged, and reported by `floe status` and `/health` (see [`are_lacking`]). Remote
+//! and retries. The condition is logged, and reported by `floe status` and `/health`. Remote
 //! clients can use thousands of descriptors, so a node lowers `clients_max` if necessary to leave enough for its
 //! own files.
 
+#[doc(hidden)]
 pub use floe_os::open_files::{PAUSE, are_lacking, lacked_here, note, patiently};
 
 use crate::config::{Config, Store};

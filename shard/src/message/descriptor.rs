@@ -176,6 +176,7 @@ impl Descriptor {
 
     /// Whether `replica` was a member and has been removed. Ids are assigned in order, so that is any absent id
     /// below the next one.
+    #[doc(hidden)]
     pub fn has_removed(&self, replica: ReplicaId) -> bool {
         replica.get() < self.next_replica_id && self.node_of(replica).is_none()
     }
@@ -206,6 +207,7 @@ impl Descriptor {
     /// members that this descriptor does not list.
     ///
     /// Returns `None` if the node of some member is unknown, or if a descriptor cannot represent the membership.
+    #[doc(hidden)]
     pub fn with_membership(
         &self,
         membership: &Membership,

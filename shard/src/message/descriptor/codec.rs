@@ -35,6 +35,7 @@ pub enum BadDescriptor {
 
 impl Descriptor {
     /// Encodes the descriptor.
+    #[doc(hidden)]
     pub fn encode(&self) -> Bytes {
         let range = &self.range;
         let len = HEAD_BYTES + range.start.len() + range.end.len() + self.replicas.len() * REPLICA_BYTES;
@@ -62,6 +63,7 @@ impl Descriptor {
     ///
     /// # Errors
     /// The bytes are not the output of [`Descriptor::encode`].
+    #[doc(hidden)]
     pub fn decode(bytes: &[u8]) -> Result<Self, BadDescriptor> {
         let mut cursor = Cursor::new(bytes);
         match cursor.u8() {
