@@ -1,7 +1,7 @@
 //! A node's settings, with their defaults and bounds.
 //!
-//! [`Config`] exposes settings as struct fields. It is part of the released API, and applications may construct it
-//! with a struct literal, so no fields can be added to it. [`Settings`] wraps a `Config`, holds all newer settings,
+//! [`Config`] exposes settings as struct fields. Applications may construct it with a struct literal, so no
+//! fields can be added to it. [`Settings`] wraps a `Config`, holds the remaining settings,
 //! and provides access to every setting by name through `table`. This is also why [`Config::tls`] returns
 //! [`Settings`].
 
@@ -240,9 +240,8 @@ impl Config {
 
     /// Checks the rules that cannot be expressed as simple bounds in the settings table.
     fn validate_relations(&self) -> Result<(), ConfigError> {
-        let check = |field, ok: bool, reason: &str| {
-            if ok { Ok(()) } else { Err(ConfigError { field, reason: reason.into() }) }
-        };
+        let check =
+            |field, ok: bool, reason: &str| ok.ok_or_else(|| ConfigError { field, reason: reason.into() });
         check("dir", !self.dir.as_os_str().is_empty(), "must name a directory")?;
         check(
             "log_bytes_max",

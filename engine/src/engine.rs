@@ -477,7 +477,7 @@ impl Engine {
     /// The status of the node's cores and replicas. This queries each core, and blocks for up to 2 s if one is
     /// stuck. The result is empty once the node has been stopped.
     pub fn status(&self) -> NodeStatus {
-        self.gateway().map(|gateway| gateway.status()).unwrap_or_default()
+        self.gateway().map_or_default(|gateway| gateway.status())
     }
 
     /// The reason a core of this node has failed, for example an I/O error on its WAL, or `None` if all cores are
@@ -505,7 +505,7 @@ impl Engine {
     /// Everything that is wrong with the node. It does not wait for a core or for the disk.
     #[doc(hidden)]
     pub fn health(&self) -> Vec<Problem> {
-        self.gateway().map(|gateway| gateway.health()).unwrap_or_default()
+        self.gateway().map_or_default(|gateway| gateway.health())
     }
 
     /// The node's TLS status, including when its certificate expires. Returns `None` if TLS is off or the node has

@@ -55,7 +55,7 @@
 //!    A follower acknowledges once [`MultiRaft::persisted`] has told it that its copy is durable.
 //! 4. When the entry is committed and locally durable, the replica applies it. It checks the range epoch, the range
 //!    and the conditions, in this order, and then performs the effects. Only then does the caller get
-//!    [`Answer::Written`] with the new version of the keys.
+//!    [`ShardResponse::Written`] with the new version of the keys.
 //!
 //! # The read path
 //!
@@ -115,11 +115,11 @@ pub use message::ids::may_share_shards;
 pub use message::ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 pub use message::leader_request::{LeaderRequest, LeaderResponse};
 pub use message::moves::Move;
-pub use message::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
+pub use message::peer::{Beat, BeatResponse, GroupBeat, GroupBeatResponse, PeerBatch, PeerMessage};
 pub use message::record::{Record, ShardState};
 pub use message::request::{
-    Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Rejection, RequestId, Rest,
-    Row, Seat, UnknownReason, Versioned, ViewId,
+    BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Rejection, RequestId, Rest, Row, Seat,
+    ShardResponse, UnknownReason, Versioned, ViewId,
 };
 pub use message::split::Split;
 pub use message::status::LeaseSupports;

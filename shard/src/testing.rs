@@ -5,7 +5,7 @@ use crate::message::ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
 use crate::message::peer::{PeerBatch, PeerMessage};
 use crate::message::query::Query;
 use crate::message::record::Record;
-use crate::message::request::{Answer, Consistency, MemberChange, RequestId};
+use crate::message::request::{Consistency, MemberChange, RequestId, ShardResponse};
 use crate::multi_raft::facade::MultiRaft;
 use crate::state::output::{
     Event, Output, PersistToken, RejectedMessage, SnapshotRead, SnapshotRemove, SnapshotSave,
@@ -30,7 +30,7 @@ impl Request {
     ///
     /// # Errors
     /// The answer, if it is available immediately.
-    pub fn submit(self, multi: &mut MultiRaft, now: Nanos, id: RequestId) -> Result<(), Answer> {
+    pub fn submit(self, multi: &mut MultiRaft, now: Nanos, id: RequestId) -> Result<(), ShardResponse> {
         match self {
             Self::Write { shard, command } => multi.submit_write(now, id, shard, command),
             Self::Read { shard, range_epoch, query, consistency } => {
@@ -54,7 +54,7 @@ pub struct Turns {
     pub persists: Vec<PersistToken>,
     pub sends: BTreeMap<CoreAddr, PeerBatch>,
     pub sends_after: Vec<(CoreAddr, PeerMessage)>,
-    pub answers: Vec<(RequestId, Answer)>,
+    pub answers: Vec<(RequestId, ShardResponse)>,
     pub turned: Vec<ShardId>,
     pub snapshot_saves: Vec<SnapshotSave>,
     pub snapshot_reads: Vec<SnapshotRead>,

@@ -332,7 +332,10 @@ fn example_snapshot() -> Vec<u8> {
     let membership = descriptor.membership();
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };
     let mut results = Results::default();
-    results.note(Stamp { handle: 1, number: 3, lowest_open: 2 }, &floe_shard::Answer::Written { version: 8 });
+    results.note(
+        Stamp { handle: 1, number: 3, lowest_open: 2 },
+        &floe_shard::ShardResponse::Written { version: 8 },
+    );
     encode_snapshot_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
 }
 

@@ -45,7 +45,7 @@ pub fn unexpected(program: &str, stdout: &str) -> BenchError {
 /// micros/op 319642 ops/sec 5.006 seconds 1600128 operations;".
 pub fn db_bench_result(stdout: &str, benchmark: &str) -> Result<(f64, f64), BenchError> {
     let words = Vec::from_iter(stdout.split_whitespace().skip_while(|word| *word != benchmark));
-    let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
+    let before = |unit: &str| words.array_windows().find(|[_, next]| *next == unit)?[0].parse::<f64>().ok();
     before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", stdout))
 }
 

@@ -178,8 +178,7 @@ impl LocalCluster {
             Engine::open_tuned(layout.settings(index)).map_err(|source| BenchError::Open { node, source })
         };
         let engines = std::thread::scope(|scope| {
-            let threads: Vec<_> =
-                (0..layout.dirs.len()).map(|index| scope.spawn(move || open(index))).collect();
+            let threads: Vec<_> = Vec::from_fn(layout.dirs.len(), |index| scope.spawn(move || open(index)));
             let joined = threads.into_iter().map(|thread| thread.join().expect("Engine::open doesn't panic"));
             joined.collect::<Result<Vec<_>, _>>()
         })?;

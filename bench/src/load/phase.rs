@@ -200,7 +200,7 @@ impl Phase<'_> {
         let start = Instant::now();
         let window = Window { start, begin: start + plan.warmup, end: start + plan.warmup + plan.length };
         let groups = callers.chunks_mut(callers.len().div_ceil(self.threads));
-        let steps: Vec<_> = (0..groups.len()).map(|_| Steps::default()).collect();
+        let steps = Vec::from_fn(groups.len(), |_| Steps::default());
         let working = AtomicUsize::new(steps.len());
         let exit = Mutex::new(());
 

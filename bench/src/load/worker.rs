@@ -340,6 +340,6 @@ mod tests {
             .collect();
         due.sort();
         assert!((999..=1001).contains(&due.len()), "{}", due.len());
-        assert!(due.windows(2).all(|pair| pair[1] - pair[0] < Duration::from_micros(1010)));
+        assert!(due.array_windows().all(|&[a, b]| b - a < Duration::from_micros(1010)));
     }
 }

@@ -19,8 +19,8 @@ use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
 use floe_shard::watch::{ChangesRequest, WaitPolicy};
 use floe_shard::{
-    Answer, BusyReason, CommandHead, Consistency, LeaderRequest, LeaderResponse, MemberChange, NodeId, Query,
-    QueryResult, Rejection, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
+    BusyReason, CommandHead, Consistency, LeaderRequest, LeaderResponse, MemberChange, NodeId, Query,
+    QueryResult, Rejection, Rest, Route, Row, ShardId, ShardResponse, UnknownReason, Versioned, ViewId,
 };
 use std::sync::Arc;
 
@@ -359,17 +359,17 @@ impl From<Outcome> for Response {
     }
 }
 
-impl From<Answer> for Response {
+impl From<ShardResponse> for Response {
     #[inline]
-    fn from(answer: Answer) -> Self {
+    fn from(answer: ShardResponse) -> Self {
         match answer {
-            Answer::Written { version } => Self::Written { version },
-            Answer::ConditionFailed { condition } => Self::ConditionFailed { condition },
-            Answer::Value(value) => Self::Value(value),
-            Answer::Rows { rows, rest } => Self::Rows { rows, rest },
-            Answer::Done => Self::Done,
-            Answer::Rejected(rejection) => Self::Rejected(rejection),
-            Answer::Unknown(reason) => Self::Unknown(reason),
+            ShardResponse::Written { version } => Self::Written { version },
+            ShardResponse::ConditionFailed { condition } => Self::ConditionFailed { condition },
+            ShardResponse::Value(value) => Self::Value(value),
+            ShardResponse::Rows { rows, rest } => Self::Rows { rows, rest },
+            ShardResponse::Done => Self::Done,
+            ShardResponse::Rejected(rejection) => Self::Rejected(rejection),
+            ShardResponse::Unknown(reason) => Self::Unknown(reason),
         }
     }
 }

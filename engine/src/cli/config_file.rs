@@ -161,7 +161,7 @@ pub fn explain_settings(settings: &Settings) -> String {
             out += &format!("[{section}]\n");
         }
         out += &comment(setting.meaning());
-        let bounds = setting.bounds().map(|bounds| format!(" Must be {bounds}.")).unwrap_or_default();
+        let bounds = setting.bounds().map_or_default(|bounds| format!(" Must be {bounds}."));
         out +=
             &format!("# Default: {}.{bounds} May change {}.\n", setting.default_value(), setting.changes());
         let value = setting.value(settings);

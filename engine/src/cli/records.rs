@@ -169,8 +169,8 @@ impl<R: BufRead> Records<R> {
         let line = before + lines(&self.text[..from]) + 1;
         self.count += 1;
         let text = &self.text[from..to];
-        let text = text.strip_suffix(b"\n").unwrap_or(text);
-        let text = text.strip_suffix(b"\r").unwrap_or(text);
+        let text = text.trim_suffix(b"\n");
+        let text = text.trim_suffix(b"\r");
         Ok(Some(Record { number: self.count - 1, line, text, end: self.position(), cells: &self.cells }))
     }
 
@@ -258,7 +258,7 @@ impl<R: BufRead> Records<R> {
 
 /// Strips a leading byte-order mark. Files that were concatenated or converted twice have more than one.
 fn strip_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
+    text.trim_prefix("\u{feff}".as_bytes())
 }
 
 fn unreadable(error: std::io::Error) -> String {
@@ -303,12 +303,12 @@ impl CsvState {
 pub fn is_spaced(text: &[u8], separator: u8) -> bool {
     let mut at = CsvState::Begin;
     let mut is_spaced = false;
-    for pair in text.windows(2) {
-        at = at.after(pair[0], separator);
-        match pair[1] {
-            _ if at != CsvState::Begin || pair[0] != separator => {}
+    for &[byte, next] in text.array_windows() {
+        at = at.after(byte, separator);
+        match next {
+            _ if at != CsvState::Begin || byte != separator => {}
             b' ' => is_spaced = true,
-            next if next == separator || b"\"\r\n".contains(&next) => {}
+            _ if next == separator || b"\"\r\n".contains(&next) => {}
             _ => return false,
         }
     }

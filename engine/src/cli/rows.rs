@@ -97,7 +97,7 @@ impl Shape {
         let at = column_number(column).ok_or("columns are numbered from 1")?;
         // Strip the `\r` of a `\r\n` line ending. A carriage return that is part of the data is escaped by
         // `escape`.
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
+        let line = line.trim_suffix(b"\r");
         let mut columns = line.split(|&byte| byte == b'\t');
         let text = columns.nth(at - 1).ok_or_else(|| format!("it has no column {at}"))?;
         if self.escaped {

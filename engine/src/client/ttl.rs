@@ -20,7 +20,7 @@ impl Admin {
     ///
     /// # Errors
     /// The range is empty, the TTL is below 1 s, or the rule would overlap another one. TTLs also require a
-    /// built-in store and cluster version 0.4.
+    /// built-in store.
     pub fn set_ttl(&self, range: impl KeyBounds, ttl: Option<Duration>) -> Call<(), ClusterError> {
         let decide = |response| rules_of(response).map(drop);
         let ttl_ns = ttl.map(|ttl| ttl.as_nanos().try_into().unwrap_or(u64::MAX));

@@ -15,7 +15,7 @@ impl Client {
     /// Watches a range: yields its current rows, and then every change.
     ///
     /// A consumer that falls too far behind receives a gap event, and never slows writers down. Watches require a
-    /// built-in store and cluster version 0.4.
+    /// built-in store.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;

@@ -207,8 +207,7 @@ impl Settings {
     /// Returns the name of a setting, if any, whose value would be lost if only `config` were kept.
     #[cfg(feature = "cli")]
     pub(crate) fn first_setting_outside_config(&self) -> Option<&'static str> {
-        // Files from earlier releases specify "ring". Treat that as kept, because a `Config` uses the ring driver
-        // whenever it is available.
+        // A `Config` uses the ring driver whenever it is available, so "ring" is not lost.
         let driver = NamedDriver(self.named_driver().filter(|named| *named == DriverKind::Ring));
         let kept = Self {
             unused_lsm: self.unused_lsm,
@@ -270,7 +269,7 @@ impl Settings {
 fn rename_field(error: ConfigError) -> ConfigError {
     let field = match error.field {
         "dump_chunk_bytes" => "dump.chunk_bytes",
-        field => field.strip_suffix("_ns").unwrap_or(field),
+        field => field.trim_suffix("_ns"),
     };
     ConfigError { field, reason: error.reason.replace("_ns", "") }
 }

@@ -109,7 +109,7 @@ pub(super) trait Value {
     fn set(&mut self, text: &str, unit: Unit) -> Result<(), ValueError>;
 
     fn text(&self, unit: Unit) -> String {
-        self.number().map(|number| unit.print(number)).unwrap_or_default()
+        self.number().map_or_default(|number| unit.print(number))
     }
 
     /// The number that the setting's bounds apply to. A type that returns `None` must override `text`.

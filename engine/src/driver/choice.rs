@@ -1,6 +1,6 @@
 //! Chooses a node's driver.
 //!
-//! `Driver` is a released enum without a variant for epoll, so `Driver::Ring` means io_uring where that is allowed
+//! `Driver` has no variant for epoll, so `Driver::Ring` means io_uring where that is allowed
 //! and epoll elsewhere. The `driver` setting names a `DriverKind` instead, and a node that sets it never falls back
 //! to epoll.
 

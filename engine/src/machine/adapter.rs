@@ -82,7 +82,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         let is_in_range = self.keys(payload).iter().all(|key| range.contains(key));
-        if is_in_range { Ok(()) } else { Err(BadPayload::OutOfRange) }
+        is_in_range.ok_or(BadPayload::OutOfRange)
     }
 
     fn only_deletes(&self, payload: &[u8]) -> bool {

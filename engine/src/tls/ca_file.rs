@@ -119,7 +119,7 @@ impl CaFile {
         let first = above.into_iter().min_by_key(|ca| ca.validity().not_after);
         TrustStatus {
             lists: self.summaries.clone(),
-            ca_name: first.map(|ca| ca.subject().to_string()).unwrap_or_default(),
+            ca_name: first.map_or_default(|ca| ca.subject().to_string()),
             ca_valid: first
                 .map(|ca| (ca.validity().not_before.timestamp(), ca.validity().not_after.timestamp())),
         }

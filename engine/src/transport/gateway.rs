@@ -183,7 +183,7 @@ impl Gateway {
     /// Fails if there are too many clients.
     pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RejectionCode, String)> {
         let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.tuner.clients_max();
-        if has_room { Ok(()) } else { Err((RejectionCode::ManyClients, self.too_many().to_string())) }
+        has_room.ok_or_else(|| (RejectionCode::ManyClients, self.too_many().to_string()))
     }
 
     fn too_many(&self) -> AdmitError {

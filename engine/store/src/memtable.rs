@@ -280,7 +280,7 @@ impl SealedMemtable {
     /// Combines several memtables into one.
     pub(super) fn combined(newest_first: &[Arc<Self>]) -> Memtable {
         let mut oldest_first = newest_first.iter().rev();
-        let mut all = oldest_first.next().map(|oldest| oldest.memtable.clone()).unwrap_or_default();
+        let mut all = oldest_first.next().map_or_default(|oldest| oldest.memtable.clone());
         for newer in oldest_first {
             all.apply_newer(&newer.memtable);
         }

@@ -499,7 +499,7 @@ impl TreeHandle {
     }
 
     pub(super) fn debt(&self) -> CompactionDebt {
-        self.tree().map(Tree::debt).unwrap_or_default()
+        self.tree().map_or_default(Tree::debt)
     }
 
     pub(super) fn runs(&self) -> usize {

@@ -184,7 +184,7 @@ impl Wal {
         let end = recovered.map_or(StreamEnd::START, |recovered| recovered.end);
         let seq_next = recovered.map_or(1, |recovered| recovered.seq_next);
         let next_id = recovered.map_or(1, |recovered| recovered.segments.next_id);
-        let recovered_segments = recovered.map(|recovered| recovered.segments.clone()).unwrap_or_default();
+        let recovered_segments = recovered.map_or_default(|recovered| recovered.segments.clone());
         let mut wal = Wal {
             frames_in_flight_max: config.frames_in_flight,
             commit_delay: GroupCommitDelay::default(),
@@ -203,7 +203,7 @@ impl Wal {
             link: end.link,
             pins: recovered_segments.pins,
             bases: recovered_segments.bases,
-            tombstones: recovered.map(|recovered| recovered.tombstones.clone()).unwrap_or_default(),
+            tombstones: recovered.map_or_default(|recovered| recovered.tombstones.clone()),
             promise: recovered.map(|recovered| recovered.promise_ns),
             reusable_later: recovered_segments.reusable_later,
             resets_pending: BTreeMap::new(),

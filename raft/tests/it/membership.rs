@@ -89,7 +89,7 @@ fn quorums_intersect(a: &Membership, b: &Membership) -> bool {
 fn is_valid(membership: &Membership) -> bool {
     let lists =
         [&membership.voters, &membership.voters_outgoing, &membership.learners, &membership.learners_next];
-    let sorted = lists.iter().all(|list| list.windows(2).all(|pair| pair[0] < pair[1]));
+    let sorted = lists.iter().all(|list| list.array_windows().all(|[a, b]| a < b));
     let roles_fit = (1..=REPLICAS).map(replica).all(|id| {
         let [voter, outgoing, learner, demoted] = lists.map(|list| list.contains(&id));
         !(learner && (voter || outgoing)) && (!demoted || outgoing && !voter)

@@ -253,7 +253,7 @@ impl StateMachine for MemoryStore {
     }
 
     fn reply(&self) -> Bytes {
-        self.sums.as_deref().map(Sums::reply).unwrap_or_default()
+        self.sums.as_deref().map_or_default(Sums::reply)
     }
 
     fn internals(&self) -> &dyn StoreInternals {
@@ -335,14 +335,14 @@ fn write_row(out: &mut dyn Write, key: &StoredKey, slot: &Slot) -> io::Result<()
 /// The payload is malformed, exceeds a limit, or has a key outside `range`.
 pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
     if let Some((key, _)) = as_plain(payload) {
-        return if range.contains(key) { Ok(()) } else { Err(BadPayload::OutOfRange) };
+        return range.contains(key).ok_or(BadPayload::OutOfRange);
     }
     let checked = with_batch(payload, |&Batch { command, .. }| {
         check_limits(command)?;
         Ok(is_within(command, range))
     });
     let is_in_range = checked.flatten().map_err(|error| BadPayload::Malformed(error.to_string()))?;
-    if is_in_range { Ok(()) } else { Err(BadPayload::OutOfRange) }
+    is_in_range.ok_or(BadPayload::OutOfRange)
 }
 
 /// An implementation of [`StateMachine::only_deletes`] for any machine whose commands are [`crate::Command`]s.

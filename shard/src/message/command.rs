@@ -165,7 +165,7 @@ impl WriteBatch {
         self.put(key, &amount.to_le_bytes())
     }
 
-    /// Applies a [`Mutation`] to a key's value. This needs cluster version 0.5. The batch then has the limits of a
+    /// Applies a [`Mutation`] to a key's value. The batch then has the limits of a
     /// batch across shards, even in one shard. For example, its range deletes need an end.
     ///
     /// If the result is too large, the batch changes nothing, and the mutation is reported as a failed condition.

@@ -19,7 +19,7 @@ pub struct PeerBatch {
     /// The coalesced heartbeats of all groups that need one. It also shows that the sending core is alive.
     pub beat: Option<Beat>,
     /// The responses to heartbeats.
-    pub beat_reply: Option<BeatReply>,
+    pub beat_reply: Option<BeatResponse>,
     /// All other messages, in order.
     pub messages: Vec<PeerMessage>,
 }
@@ -72,17 +72,17 @@ pub struct GroupBeat {
 /// The responses for the groups of one or more heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "HeartbeatReply")]
-pub struct BeatReply {
+pub struct BeatResponse {
     /// The boot epoch of the responding node.
     pub boot_epoch: u64,
     /// One entry for each group that was in the heartbeat.
-    pub groups: Vec<GroupBeatReply>,
+    pub groups: Vec<GroupBeatResponse>,
 }
 
 /// A follower's response to a heartbeat ([`floe_raft::Body::HeartbeatReply`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "GroupHeartbeatReply")]
-pub struct GroupBeatReply {
+pub struct GroupBeatResponse {
     /// The group.
     pub shard: ShardId,
     /// The follower.
@@ -100,7 +100,7 @@ pub struct GroupBeatReply {
 /// One message between replicas on two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// A Raft message of one group. Heartbeats and their replies travel in [`Beat`] and [`BeatReply`] instead.
+    /// A Raft message of one group. Heartbeats and their replies travel in [`Beat`] and [`BeatResponse`] instead.
     Raft {
         /// The group.
         shard: ShardId,

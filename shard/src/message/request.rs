@@ -1,4 +1,4 @@
-//! What a replica responds: an [`Answer`], and the reasons for a failure.
+//! What a replica responds: an [`ShardResponse`], and the reasons for a failure.
 //!
 //! A failed request is either `Rejected`, which guarantees that it had no effect, or `Unknown`, which means that it
 //! may or may not take effect.
@@ -98,7 +98,7 @@ impl Seat {
     }
 }
 
-impl Answer {
+impl ShardResponse {
     /// The size of a read's result or of a write's reply. Other answers count as 0, because they are small and
     /// their number is limited by that of the requests.
     #[inline]
@@ -147,13 +147,13 @@ impl StateView {
     ///
     /// # Errors
     /// As for [`crate::View::read`].
-    pub fn read(&self, query: &Query) -> Result<Answer, String> {
+    pub fn read(&self, query: &Query) -> Result<ShardResponse, String> {
         // Unlike a scan, a get can use the SSTables' filters, and never has to sort a memtable.
         if let Some((_, key)) = query.as_get_in_view()
             && self.range.contains(key)
         {
             let rows = Vec::from_iter(self.view.get(key)?.map(|value| Row { key: key.clone(), value }));
-            return Ok(Answer::Rows { rows, rest: Rest::Nothing });
+            return Ok(ShardResponse::Rows { rows, rest: Rest::Nothing });
         }
         Ok(self.view.read(query, &self.range)?.into_answer(query, || Some(self.clone())))
     }
@@ -161,27 +161,27 @@ impl StateView {
 
 impl QueryResult {
     /// Converts the result of a custom query into its answer, and enforces the size limit.
-    pub(crate) fn into_custom_answer(self) -> Answer {
+    pub(crate) fn into_custom_answer(self) -> ShardResponse {
         match self {
             Self::Value(Some(Versioned { value, .. })) if value.len() > VALUE_BYTES_MAX => {
                 let reason =
                     format!("the response has {} bytes, over the limit of {VALUE_BYTES_MAX}", value.len());
-                Answer::Rejected(Rejection::BadCommand { reason })
+                ShardResponse::Rejected(Rejection::BadCommand { reason })
             }
-            Self::Value(value) => Answer::Value(value),
-            Self::Rows(rows, _) => Answer::Rows { rows, rest: Rest::Nothing },
+            Self::Value(value) => ShardResponse::Value(value),
+            Self::Rows(rows, _) => ShardResponse::Rows { rows, rest: Rest::Nothing },
         }
     }
 
     /// Converts the result of `query` into its answer. `state` returns the view that was read, and is called only
     /// if the scan has more pages.
-    pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
+    pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> ShardResponse {
         match self {
-            Self::Value(value) => Answer::Value(value),
-            Self::Rows(rows, false) => Answer::Rows { rows, rest: Rest::Nothing },
+            Self::Value(value) => ShardResponse::Value(value),
+            Self::Rows(rows, false) => ShardResponse::Rows { rows, rest: Rest::Nothing },
             Self::Rows(rows, true) => {
                 let state = if query.allows_more_after(&rows) { state() } else { None };
-                Answer::Rows { rows, rest: state.map_or(Rest::More, Rest::In) }
+                ShardResponse::Rows { rows, rest: state.map_or(Rest::More, Rest::In) }
             }
         }
     }
@@ -189,7 +189,7 @@ impl QueryResult {
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ShardResponse {
     /// All conditions of the command held, and it was applied.
     Written {
         /// The new version of every key that the command wrote. It equals the log index until a merge, a recovery
@@ -225,7 +225,7 @@ pub enum Answer {
 /// the replies that queue up for a slow client.
 pub(crate) const REPLY_BYTES_MAX: usize = 8 << 10;
 
-impl Answer {
+impl ShardResponse {
     /// Drops a command's reply from the answer if it exceeds [`REPLY_BYTES_MAX`].
     pub(crate) fn without_long_reply(self) -> Self {
         match self {

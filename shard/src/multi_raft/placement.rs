@@ -20,7 +20,7 @@ pub(crate) use moves::order_move;
 use crate::message::descriptor::{Descriptor, ReplicaPlace};
 use crate::message::ids::{CoreAddr, ShardId};
 use crate::message::ownership::Service;
-use crate::message::request::{Answer, BusyReason, Rejection};
+use crate::message::request::{BusyReason, Rejection, ShardResponse};
 use crate::replica::table::{ReplicaTable, RoundRobinCursor};
 use crate::replica::{ChangeAttempt, Lifecycle, Replica, RequestedChange};
 use crate::state::outbox::TurnOutbox;
@@ -170,7 +170,7 @@ impl Placement {
         {
             match self.request_change(slot, requested, table) {
                 Ok(()) => table.touch(slot),
-                Err(rejection) => outbox.answer(id, Answer::Rejected(rejection)),
+                Err(rejection) => outbox.answer(id, ShardResponse::Rejected(rejection)),
             }
         }
         self.advance_move(slot, peers, table);

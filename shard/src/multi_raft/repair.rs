@@ -36,7 +36,7 @@
 //! - The old files are deleted only when the WAL record of the new snapshot is durable.
 
 use crate::message::ids::{CoreAddr, ShardId};
-use crate::message::request::{Answer, Rejection};
+use crate::message::request::{Rejection, ShardResponse};
 use crate::multi_raft::leadership::{Successor, successors};
 use crate::replica::table::ReplicaTable;
 use crate::replica::{OnDurable, Replica};
@@ -59,7 +59,7 @@ const PERSISTENT_AFTER_NS: Nanos = 3_000_000_000;
 /// The replicas that wait for a repair may together use the core's log memory divided by this.
 const LOG_MEMORY_DIVISOR: usize = 8;
 
-/// A message between two replicas about a repair. Its rkyv layout is part of protocol version 7.
+/// A message between two replicas about a repair. Its rkyv layout is part of the protocol.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairMessage {
     pub(crate) shard: u64,
@@ -279,7 +279,8 @@ impl Repairs {
         impairment.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
-                outbox.answer(read.id, Answer::Rejected(Rejection::AskAnother { shard: replica.shard }));
+                outbox
+                    .answer(read.id, ShardResponse::Rejected(Rejection::AskAnother { shard: replica.shard }));
             }
             if now >= impairment.next_request_at && replica.incoming.is_idle() {
                 impairment.next_request_at = now.saturating_add(timeout);

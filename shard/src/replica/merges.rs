@@ -3,7 +3,7 @@
 use super::state::Replica;
 use crate::message::leader_request::LeaderResponse;
 use crate::message::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry, Service};
-use crate::message::request::{Answer, Rejection, RequestId};
+use crate::message::request::{Rejection, RequestId, ShardResponse};
 use crate::state::merge::{FreezeRequest, RETRY_LATER, may_absorb};
 use crate::state::outbox::TurnOutbox;
 use crate::state::snapshot_file::open_snapshot;
@@ -65,7 +65,7 @@ impl Replica {
             if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
                 let entry = OwnershipEntry::Freeze(self.applied.index).encode();
                 if let Err(rejection) = self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry) {
-                    outbox.answer(id, Answer::Rejected(rejection));
+                    outbox.answer(id, ShardResponse::Rejected(rejection));
                 }
             }
         }

@@ -11,7 +11,7 @@
 use super::state::Replica;
 use crate::message::command::transaction::STEP_VERSION;
 use crate::message::command::{CommandHead, as_plain};
-use crate::message::request::{Answer, Rejection, RequestId};
+use crate::message::request::{Rejection, RequestId, ShardResponse};
 use crate::state::outbox::{TurnOutbox, Waiter};
 use floe_raft::Nanos;
 
@@ -45,7 +45,7 @@ impl Replica {
             None => self.propose_command(now, id, command, outbox),
         };
         if let Err(rejection) = proposed {
-            outbox.answer(id, Answer::Rejected(rejection));
+            outbox.answer(id, ShardResponse::Rejected(rejection));
         }
     }
 

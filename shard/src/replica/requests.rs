@@ -17,7 +17,7 @@ use crate::message::config::ShardConfig;
 use crate::message::ids::{NodeId, ShardId};
 use crate::message::ownership::Service;
 use crate::message::request::{
-    Answer, BusyReason, Consistency, Query, Rejection, RequestId, UnknownReason, Versioned,
+    BusyReason, Consistency, Query, Rejection, RequestId, ShardResponse, UnknownReason, Versioned,
 };
 use crate::state::context::ApplyOutcome;
 use crate::state::outbox::{DeferredRead, TurnOutbox, Waiter};
@@ -34,7 +34,7 @@ pub(super) type HeldCommand = (RequestId, Bytes);
 
 impl Replica {
     pub(crate) fn check_leads(&self) -> Result<(), Rejection> {
-        if self.raft.is_leader() { Ok(()) } else { Err(self.descriptor.not_leader(self.raft.leader())) }
+        self.raft.is_leader().ok_or_else(|| self.descriptor.not_leader(self.raft.leader()))
     }
 
     /// Validates a command's range epoch, encoding, limits and keys before it is proposed.
@@ -129,7 +129,7 @@ impl Replica {
             self.work.held.pop_front();
             self.work.held_bytes -= command.len();
             if let Err(rejection) = self.propose_command(now, id, command, outbox) {
-                outbox.answer(id, Answer::Rejected(rejection));
+                outbox.answer(id, ShardResponse::Rejected(rejection));
             }
         }
     }
@@ -186,7 +186,7 @@ impl Replica {
                 ProposalOutcome::Applied => {
                     self.answer_for(applied, self.system.ownership.versioned(self.applied).index)
                 }
-                ProposalOutcome::Overwritten => Answer::Rejected(Rejection::Overwritten),
+                ProposalOutcome::Overwritten => ShardResponse::Rejected(Rejection::Overwritten),
             };
             if self.work.participant.has_leader_locks() {
                 self.work.participant.on_answered(id, &answer);
@@ -201,7 +201,11 @@ impl Replica {
     /// have been overwritten, just as after an applied entry.
     pub(crate) fn skip_proposals(&mut self, outbox: &mut TurnOutbox, out: &mut Output) {
         while let Some(id) = self.proposals.skip(self.applied.index) {
-            outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), &mut out.answers);
+            outbox.callers.answer(
+                id,
+                ShardResponse::Unknown(UnknownReason::LeadershipLost),
+                &mut out.answers,
+            );
         }
         self.settle_proposals(&ApplyOutcome::Nothing, outbox, out);
         self.work.participant.on_restored();
@@ -216,14 +220,14 @@ impl Replica {
         let transfer = work.leadership_transfer.take().map(|(id, _)| id);
         let member_change = work.requested_change.take().and_then(|change| change.id);
         for id in held.chain(reads).chain(transfer).chain(member_change) {
-            outbox.answer(id, Answer::Rejected(Rejection::NotLeader { leader: None }));
+            outbox.answer(id, ShardResponse::Rejected(Rejection::NotLeader { leader: None }));
         }
         work.held_bytes = 0;
 
         // A command after a `Freeze` entry has no effect, so a frozen shard can reject it definitely.
         let answer = match self.system.ownership.service {
-            Service::Frozen => Answer::Rejected(self.descriptor.wrong_epoch()),
-            _ => Answer::Unknown(UnknownReason::LeadershipLost),
+            Service::Frozen => ShardResponse::Rejected(self.descriptor.wrong_epoch()),
+            _ => ShardResponse::Unknown(UnknownReason::LeadershipLost),
         };
         while let Some(id) = self.proposals.skip(Index::MAX) {
             outbox.answer(id, answer.clone());
@@ -272,29 +276,34 @@ impl Replica {
             ReadKind::Query(Query::Get { key }) => key,
             _ => return Ok(()),
         };
-        if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.descriptor.out_of_range()) }
+        self.descriptor.range.contains(key).ok_or_else(|| self.descriptor.out_of_range())
     }
 
     /// Serves a read from the current state. Returns `None` if the answer follows later, because the read waits for
     /// budget, a lock or a job, or because its reply is an `Event`.
-    pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut TurnOutbox) -> Option<Answer> {
+    pub(crate) fn serve(
+        &mut self,
+        now: Nanos,
+        read: PendingRead,
+        outbox: &mut TurnOutbox,
+    ) -> Option<ShardResponse> {
         if !outbox.read_budget.has_room() && read.kind.returns_rows() {
             outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
             return None;
         }
 
         if let Err(rejection) = self.check_read(&read) {
-            return Some(count_read(Answer::Rejected(rejection), outbox));
+            return Some(count_read(ShardResponse::Rejected(rejection), outbox));
         }
 
         // A request that may have to queue behind other transactions is served by the participant.
         if matches!(&read.kind, ReadKind::Leader(request) if request.may_wait()) {
             if let Err(rejection) = self.check_leads() {
-                return Some(Answer::Rejected(rejection));
+                return Some(ShardResponse::Rejected(rejection));
             }
             let served =
                 self.with_participant(now, outbox, |participant, cx| participant.serve_or_queue(read, cx));
-            return served.err().map(Answer::Rejected);
+            return served.err().map(ShardResponse::Rejected);
         }
 
         let PendingRead { id, kind, .. } = if self.has_transactions() {
@@ -302,7 +311,7 @@ impl Replica {
                 Ok(Some(read)) => read,
                 // The read waits for a lock, and the participant has taken it over.
                 Ok(None) => return None,
-                Err(rejection) => return Some(count_read(Answer::Rejected(rejection), outbox)),
+                Err(rejection) => return Some(count_read(ShardResponse::Rejected(rejection), outbox)),
             }
         } else {
             read
@@ -311,7 +320,7 @@ impl Replica {
         let answer = match kind {
             ReadKind::Leader(request) => {
                 let served = self.serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox);
-                return served.err().map(Answer::Rejected);
+                return served.err().map(ShardResponse::Rejected);
             }
             ReadKind::Query(query) => self.read(id, query, outbox)?,
             ReadKind::Custom { key, payload } => self.query(id, &key, &payload, outbox)?,
@@ -320,7 +329,7 @@ impl Replica {
     }
 
     /// Runs a get or a scan. Returns `None` if it may block on the disk, in which case a job runs it.
-    fn read(&self, id: RequestId, query: Query, outbox: &mut TurnOutbox) -> Option<Answer> {
+    fn read(&self, id: RequestId, query: Query, outbox: &mut TurnOutbox) -> Option<ShardResponse> {
         let range = &self.descriptor.range;
         if let Query::Get { key } = &query
             && range.contains(key)
@@ -330,7 +339,7 @@ impl Replica {
             let row = store.row_now(key);
             outbox.read_budget.spend_blocks(store.blocks_read().wrapping_sub(blocks_before));
             if let Some(row) = row {
-                return Some(Answer::Value(row));
+                return Some(ShardResponse::Value(row));
             }
         }
         let Some(job) = self.machine.read_job(&query, range) else {
@@ -342,15 +351,21 @@ impl Replica {
     }
 
     /// Like `read`, for a custom query of the state machine.
-    fn query(&self, id: RequestId, key: &Bytes, payload: &Bytes, outbox: &mut TurnOutbox) -> Option<Answer> {
+    fn query(
+        &self,
+        id: RequestId,
+        key: &Bytes,
+        payload: &Bytes,
+        outbox: &mut TurnOutbox,
+    ) -> Option<ShardResponse> {
         if let Some(job) = self.machine.query_job(key, payload, &self.descriptor.range) {
             outbox.start_job(Waiter::Query(id), job);
             return None;
         }
         Some(match self.machine.query(key, payload, &self.descriptor.range) {
             Ok(value) => QueryResult::Value(Some(Versioned { version: 0, value })).into_custom_answer(),
-            Err(BadPayload::OutOfRange) => Answer::Rejected(self.descriptor.out_of_range()),
-            Err(BadPayload::Malformed(reason)) => Answer::Rejected(Rejection::BadCommand { reason }),
+            Err(BadPayload::OutOfRange) => ShardResponse::Rejected(self.descriptor.out_of_range()),
+            Err(BadPayload::Malformed(reason)) => ShardResponse::Rejected(Rejection::BadCommand { reason }),
         })
     }
 
@@ -376,7 +391,7 @@ impl Replica {
             } else if !may_serve {
                 outbox.callers.answer(
                     id,
-                    Answer::Rejected(self.read_rejection(read.consistency, now)),
+                    ShardResponse::Rejected(self.read_rejection(read.consistency, now)),
                     &mut out.answers,
                 );
             } else if let Some(answer) = self.serve(now, read, outbox) {
@@ -393,7 +408,7 @@ impl Replica {
     /// Redirects the reads that wait for entries to other replicas, because this one is not catching up.
     pub(crate) fn redirect_reads(&mut self, outbox: &mut TurnOutbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
-            outbox.answer(read.id, Answer::Rejected(Rejection::AskAnother { shard: self.shard }));
+            outbox.answer(read.id, ShardResponse::Rejected(Rejection::AskAnother { shard: self.shard }));
         }
     }
 
@@ -409,19 +424,19 @@ impl Replica {
         now: Nanos,
         id: RequestId,
         to: NodeId,
-    ) -> Result<(), Answer> {
-        self.check_leads().map_err(Answer::Rejected)?;
-        let not_a_member = || Answer::Rejected(Rejection::NotAMember { node: to });
+    ) -> Result<(), ShardResponse> {
+        self.check_leads().map_err(ShardResponse::Rejected)?;
+        let not_a_member = || ShardResponse::Rejected(Rejection::NotAMember { node: to });
         let target = self.descriptor.replica_on(to).ok_or_else(not_a_member)?.replica;
         if target == self.id {
-            return Err(Answer::Done);
+            return Err(ShardResponse::Done);
         }
         if self.work.leadership_transfer.is_some() {
-            return Err(Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
+            return Err(ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer)));
         }
         self.raft.transfer_leadership(now, target).map_err(|why| match why {
             Refused::NotAVoter => not_a_member(),
-            why => Answer::Rejected(self.descriptor.rejection(why)),
+            why => ShardResponse::Rejected(self.descriptor.rejection(why)),
         })?;
         self.work.leadership_transfer = Some((id, target));
         Ok(())
@@ -432,7 +447,7 @@ impl Replica {
         let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
         let request = &mut self.work.leadership_transfer;
         if is_given_up && let Some((id, _)) = request.take() {
-            outbox.answer(id, Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
+            outbox.answer(id, ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer)));
         }
     }
 
@@ -450,9 +465,9 @@ impl Replica {
             && let Some((id, target)) = request.take()
         {
             let answer = if leader == target {
-                Answer::Done
+                ShardResponse::Done
             } else {
-                Answer::Rejected(self.descriptor.not_leader(new.leader))
+                ShardResponse::Rejected(self.descriptor.not_leader(new.leader))
             };
             outbox.callers.answer(id, answer, &mut out.answers);
         }
@@ -461,7 +476,7 @@ impl Replica {
 
 /// Counts a finished read in the metrics and against the turn's budget, and passes its answer on.
 #[inline]
-fn count_read(answer: Answer, outbox: &mut TurnOutbox) -> Answer {
+fn count_read(answer: ShardResponse, outbox: &mut TurnOutbox) -> ShardResponse {
     outbox.stats.reads += 1;
     outbox.read_budget.spend(answer.row_bytes());
     answer

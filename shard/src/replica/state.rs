@@ -24,7 +24,7 @@ use crate::message::descriptor::{Descriptor, KeyRange};
 use crate::message::ids::{NodeId, ShardId};
 use crate::message::ownership::OWNERSHIP_VERSION;
 use crate::message::record::{Record, ShardState};
-use crate::message::request::{Answer, BusyReason, Rejection, Versioned};
+use crate::message::request::{BusyReason, Rejection, ShardResponse, Versioned};
 use crate::message::split::SPLIT_VERSION;
 use crate::state::context::ApplyOutcome;
 use crate::state::outbox::TurnOutbox;
@@ -530,7 +530,7 @@ impl Replica {
         }
         let is_routed_right = self.serves(head.range_epoch);
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.system.sessions.admit(stamp)) {
-            return ApplyOutcome::Answered(Box::new(Answer::Rejected(Rejection::Busy(
+            return ApplyOutcome::Answered(Box::new(ShardResponse::Rejected(Rejection::Busy(
                 BusyReason::LogMemory,
             ))));
         }
@@ -573,10 +573,10 @@ impl Replica {
             ApplyOutcome::Command(CommandResult::Written) if head.wants_reply => {
                 // The machine sees a step's additions only as puts, so it does not know their sums.
                 let value = if is_step { sums.into() } else { self.machine.reply() };
-                Answer::Value(Some(Versioned { version, value }))
+                ShardResponse::Value(Some(Versioned { version, value }))
             }
             ApplyOutcome::Command(CommandResult::Malformed) => match self.machine.refusal() {
-                Some(reason) => Answer::Rejected(Rejection::BadCommand { reason }),
+                Some(reason) => ShardResponse::Rejected(Rejection::BadCommand { reason }),
                 None => self.answer_for(&applied, version),
             },
             ApplyOutcome::Command(_) | ApplyOutcome::WrongEpoch if head.stamp.is_some() => {
@@ -625,26 +625,28 @@ impl Replica {
     }
 
     /// Builds the answer for the proposer of the entry with this version.
-    pub(crate) fn answer_for(&self, applied: &ApplyOutcome, version: Index) -> Answer {
+    pub(crate) fn answer_for(&self, applied: &ApplyOutcome, version: Index) -> ShardResponse {
         match applied {
-            ApplyOutcome::Command(CommandResult::Written) => Answer::Written { version },
+            ApplyOutcome::Command(CommandResult::Written) => ShardResponse::Written { version },
             ApplyOutcome::Command(CommandResult::ConditionFailed(condition)) => {
-                Answer::ConditionFailed { condition: *condition }
+                ShardResponse::ConditionFailed { condition: *condition }
             }
             ApplyOutcome::Command(CommandResult::OutOfRange) => {
-                Answer::Rejected(self.descriptor.out_of_range())
+                ShardResponse::Rejected(self.descriptor.out_of_range())
             }
-            ApplyOutcome::Command(CommandResult::Malformed) => Answer::Rejected(Rejection::BadCommand {
-                reason: "not a command of this shard's state machine".into(),
-            }),
+            ApplyOutcome::Command(CommandResult::Malformed) => {
+                ShardResponse::Rejected(Rejection::BadCommand {
+                    reason: "not a command of this shard's state machine".into(),
+                })
+            }
             ApplyOutcome::Command(CommandResult::Pending)
             | ApplyOutcome::NeedsRows(_)
             | ApplyOutcome::Locked => {
                 panic!("{}: responding before the command is applied", self.shard)
             }
-            ApplyOutcome::WrongEpoch => Answer::Rejected(self.descriptor.wrong_epoch()),
+            ApplyOutcome::WrongEpoch => ShardResponse::Rejected(self.descriptor.wrong_epoch()),
             ApplyOutcome::Answered(answer) => (**answer).clone(),
-            ApplyOutcome::Nothing => Answer::Done,
+            ApplyOutcome::Nothing => ShardResponse::Done,
         }
     }
 

@@ -9,7 +9,7 @@ use super::work::PendingWork;
 use crate::message::archive::Aligned;
 use crate::message::command::CommandHead;
 use crate::message::command::transaction::{Cleanup, TransactionStep};
-use crate::message::request::{Answer, Rejection, RequestId};
+use crate::message::request::{Rejection, RequestId, ShardResponse};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::outbox::TurnOutbox;
 use crate::state::transaction::{Blocked, Participant, StepEntry, ViewNote};
@@ -124,7 +124,7 @@ impl Replica {
             return;
         };
         for &request in requests {
-            outbox.answer(request, Answer::Rejected(rejection.clone()));
+            outbox.answer(request, ShardResponse::Rejected(rejection.clone()));
         }
         // Without the entry, a command that passed these locks would run into them when it is applied.
         if let Some(leader) = self.work.participant.leader() {

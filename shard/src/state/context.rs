@@ -5,7 +5,7 @@
 
 use crate::machine::{CommandResult, Job, StateMachine, StateView};
 use crate::message::descriptor::Descriptor;
-use crate::message::request::Answer;
+use crate::message::request::ShardResponse;
 use crate::state::outbox::TurnOutbox;
 use crate::state::system_state::SystemState;
 use floe_raft::{Lazy, Mark, Nanos, Raft};
@@ -36,7 +36,7 @@ pub(crate) enum ApplyOutcome {
     Command(CommandResult),
     WrongEpoch,
     /// The final answer to a command that is exactly-once or has a reply.
-    Answered(Box<Answer>),
+    Answered(Box<ShardResponse>),
     /// The entry has no result.
     Nothing,
     /// The command ran into a lock and had no effect. Its request has to wait and be proposed again.

@@ -32,7 +32,7 @@ use crate::message::command::BATCH_BYTES_MAX;
 use crate::message::command::transaction::TransactionId;
 use crate::message::descriptor::Descriptor;
 use crate::message::ownership::{Frozen, MERGE_BYTES_MAX, SerializedState, Service};
-use crate::message::request::{Answer, Rejection, RequestId};
+use crate::message::request::{Rejection, RequestId, ShardResponse};
 use crate::state::context::ReplicaContext;
 use crate::state::locks::LockTable;
 use crate::state::outbox::Waiter;
@@ -134,7 +134,7 @@ impl Merge {
             if holders.is_empty() || may_freeze(cx.system) {
                 *state = MergeState::Measuring(*request, Measurement::default());
             } else if now >= *until || !cx.is_leading {
-                cx.outbox.answer(request.id, Answer::Rejected(RETRY_LATER));
+                cx.outbox.answer(request.id, ShardResponse::Rejected(RETRY_LATER));
                 self.0 = None;
                 return None;
             }
@@ -148,7 +148,7 @@ impl Merge {
             match progress {
                 Ok(MeasurementProgress::Unfinished) => return None,
                 Ok(MeasurementProgress::Fits) => freeze = Some(request.id),
-                Err(rejection) => cx.outbox.answer(request.id, Answer::Rejected(rejection)),
+                Err(rejection) => cx.outbox.answer(request.id, ShardResponse::Rejected(rejection)),
             }
             // An earlier `Freeze` may have ended this attempt. Fall through to the sending states, because an idle
             // shard gets no further turn.

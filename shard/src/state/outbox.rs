@@ -23,7 +23,7 @@ use crate::message::ids::{CoreAddr, ShardId};
 use crate::message::leader_request::{ChangesFound, ChangesResponse, LeaderResponse, Page};
 use crate::message::ownership::SerializedState;
 use crate::message::peer::PeerMessage;
-use crate::message::request::{Answer, Query, Rejection, RequestId};
+use crate::message::request::{Query, Rejection, RequestId, ShardResponse};
 use crate::message::status::Stats;
 use crate::state::output::{Event, Output, RejectedMessage, SnapshotRead, SnapshotRemove, SnapshotSave};
 use crate::state::sink::Sink;
@@ -77,7 +77,7 @@ impl Waiter {
 #[derive(Default)]
 pub(crate) struct TurnOutbox {
     sends: Vec<(CoreAddr, PeerMessage)>,
-    answers: Vec<(RequestId, Answer)>,
+    answers: Vec<(RequestId, ShardResponse)>,
     jobs: BTreeMap<u64, Waiter>,
     last_job: u64,
     last_number: u64,
@@ -113,7 +113,7 @@ impl TurnOutbox {
         }
     }
 
-    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
+    pub(crate) fn answer(&mut self, id: RequestId, answer: ShardResponse) {
         self.callers.answer(id, answer, &mut self.answers);
     }
 
@@ -122,13 +122,13 @@ impl TurnOutbox {
         &mut self,
         id: RequestId,
         done: Result<JobDone, String>,
-        answer: impl FnOnce(QueryResult) -> Answer,
+        answer: impl FnOnce(QueryResult) -> ShardResponse,
     ) {
         self.stats.reads += 1;
         match done {
             Ok(JobDone::Read(found)) => self.answer(id, answer(found)),
             Ok(other) => panic!("a read completed with {other:?}"),
-            Err(reason) => self.answer(id, Answer::Rejected(Rejection::Unavailable { reason })),
+            Err(reason) => self.answer(id, ShardResponse::Rejected(Rejection::Unavailable { reason })),
         }
     }
 

@@ -11,7 +11,7 @@ use crate::message::ids::{CoreAddr, NodeId, ShardId};
 use crate::message::leader_request::{LeaderResponse, TransactionRecovery};
 use crate::message::ownership::Frozen;
 use crate::message::peer::{PeerBatch, PeerMessage};
-use crate::message::request::{Answer, RequestId};
+use crate::message::request::{RequestId, ShardResponse};
 use crate::state::pause_view::PauseView;
 use crate::state::split_event::SplitEvent;
 use floe_raft::{Nonsense, ReplicaId, WriteId};
@@ -170,7 +170,7 @@ pub struct Output {
     /// The coalesced Raft heartbeats and their responses, to send immediately.
     pub heartbeats: BTreeMap<CoreAddr, PeerBatch>,
     /// Answers for the callers.
-    pub answers: Vec<(RequestId, Answer)>,
+    pub answers: Vec<(RequestId, ShardResponse)>,
     /// Shards whose leader has changed as far as this core knows, with the new leader's node if there is one.
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
     /// Everything else, in the order in which it arose.

@@ -20,8 +20,8 @@
 //! An ended session raises the table's *horizon* to its highest write number, so that none of its writes is applied
 //! again.
 //!
-//! Before its first `Expiry`, a table follows the rules of older releases. Nothing expires and no write is rejected
-//! for lack of space. Beyond 64 KiB, the session with the lowest numbers is dropped.
+//! Before its first `Expiry`, nothing in a table expires, and no write is rejected for lack of space.
+//! Beyond 64 KiB, the session with the lowest numbers is dropped.
 //!
 //! Invariant: for every write that was applied, the table has its result, or its number is below its session's
 //! lowest open number, or its number is at or below the horizon. Clients derive the numbers from their clocks, but
@@ -53,7 +53,7 @@ use floe_raft::{Index, if_planted};
 
 use crate::message::command::Stamp;
 use crate::message::cursor::Cursor;
-use crate::message::request::{Answer, REPLY_BYTES_MAX, Rejection};
+use crate::message::request::{REPLY_BYTES_MAX, Rejection, ShardResponse};
 use session::{Session, StoredResult, TableSize};
 
 /// The most bytes that the encoded sessions may take before the first [`Expiry`].
@@ -79,16 +79,16 @@ impl SessionTable {
         Self { sessions: BTreeMap::new(), horizon: 0, size: TableSize::ZERO, bound: 0 };
 
     /// The stored result of an earlier attempt of the write.
-    pub(crate) fn get(&self, stamp: Stamp) -> Option<Answer> {
+    pub(crate) fn get(&self, stamp: Stamp) -> Option<ShardResponse> {
         self.sessions.get(&stamp.handle)?.get(stamp.number)
     }
 
     /// Returns the answer for a write that must not be applied, because an earlier attempt was applied or may have
     /// been.
-    pub(crate) fn recall(&self, stamp: Stamp) -> Option<Answer> {
+    pub(crate) fn recall(&self, stamp: Stamp) -> Option<ShardResponse> {
         let horizon = self.horizon_of(stamp.handle);
         let forgotten =
-            (stamp.number <= horizon).then_some(Answer::Rejected(Rejection::Forgotten { horizon }));
+            (stamp.number <= horizon).then_some(ShardResponse::Rejected(Rejection::Forgotten { horizon }));
         self.get(stamp).or(forgotten)
     }
 
@@ -170,7 +170,7 @@ impl SessionTable {
     }
 
     /// Stores the answer to the admitted write at `index`, unless it is a rejection.
-    pub(crate) fn record(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
+    pub(crate) fn record(&mut self, index: Index, stamp: Stamp, answer: &ShardResponse) {
         let expires = self.expires();
         let Some(stored) = StoredResult::of(stamp.number, answer, expires) else { return };
         let session = self.sessions.entry(stamp.handle).or_insert_with(|| {

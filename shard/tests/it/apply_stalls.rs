@@ -27,12 +27,12 @@ fn leader_that_cannot_apply_reports_fault_and_steps_down_until_it_recovers() {
     assert_eq!(cluster.nodes[leader].multi.standing_still(), 1);
     assert_eq!(cluster.nodes[leader].answers.get(&pending), None, "its outcome can still be learned");
     let next = cluster.leader_of(S1).unwrap();
-    assert_matches!(cluster.put(next, S1, b"b", b"2"), Answer::Written { .. });
+    assert_matches!(cluster.put(next, S1, b"b", b"2"), ShardResponse::Written { .. });
     assert!(others(leader).iter().all(|&node| fault(&cluster, node).is_none()));
     cluster.slow_disks.clear();
     cluster.run(25_000);
     assert_eq!((fault(&cluster, leader), cluster.nodes[leader].multi.standing_still()), (None, 0));
-    assert_matches!(cluster.nodes[leader].answers[&pending], Answer::Written { .. });
+    assert_matches!(cluster.nodes[leader].answers[&pending], ShardResponse::Written { .. });
     cluster.assert_equal_states(S1);
     // The recovered node can become the leader again.
     cluster.isolated.insert(next);

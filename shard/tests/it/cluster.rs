@@ -238,17 +238,17 @@ impl Cluster {
     }
 
     /// Submits a request and waits for the response.
-    pub fn request(&mut self, node: usize, request: Request) -> Answer {
+    pub fn request(&mut self, node: usize, request: Request) -> ShardResponse {
         let id = self.submit(node, request);
         self.run_until("an answer", |cluster| cluster.nodes[node].answers.contains_key(&id));
         self.nodes[node].answers.remove(&id).unwrap()
     }
 
-    pub fn put(&mut self, node: usize, shard: ShardId, key: &[u8], value: &[u8]) -> Answer {
+    pub fn put(&mut self, node: usize, shard: ShardId, key: &[u8], value: &[u8]) -> ShardResponse {
         self.request(node, write(shard, key, value))
     }
 
-    pub fn get(&mut self, node: usize, shard: ShardId, key: &'static [u8]) -> Answer {
+    pub fn get(&mut self, node: usize, shard: ShardId, key: &'static [u8]) -> ShardResponse {
         self.request(node, get(shard, key, Consistency::Linearizable))
     }
 
@@ -300,9 +300,9 @@ pub fn get(shard: ShardId, key: &'static [u8], consistency: Consistency) -> Requ
 }
 
 /// Extracts the value from the response to a get.
-pub fn value_of(answer: &Answer) -> Option<&[u8]> {
+pub fn value_of(answer: &ShardResponse) -> Option<&[u8]> {
     match answer {
-        Answer::Value(value) => value.as_ref().map(|value| &value.value[..]),
+        ShardResponse::Value(value) => value.as_ref().map(|value| &value.value[..]),
         other => panic!("not a value: {other:?}"),
     }
 }

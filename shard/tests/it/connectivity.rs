@@ -27,7 +27,7 @@ fn settled_cluster() -> (Cluster, usize) {
 fn assert_stable(cluster: &mut Cluster, leader: usize) {
     let before = terms(cluster);
     for _ in 0..20 {
-        assert_matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. });
+        assert_matches!(cluster.put(leader, S1, b"a", b"2"), ShardResponse::Written { .. });
         cluster.run(ELECTION_TIMEOUT_MS / 2);
     }
     assert_eq!(terms(cluster), before, "a term has increased");

@@ -32,7 +32,7 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
         cluster.run(3_000);
         assert_eq!(led(&cluster), [0, 6, 6], "{reason:?}");
         let leader = cluster.await_leader(S1);
-        assert_matches!(cluster.put(leader, S1, b"\0", b""), Answer::Written { .. });
+        assert_matches!(cluster.put(leader, S1, b"\0", b""), ShardResponse::Written { .. });
         cluster.run(15_000);
         assert_eq!(
             elections(&cluster) - before,
@@ -116,7 +116,7 @@ fn full_core_that_becomes_leader_transfers_leadership_promptly() {
         let leader = cluster.await_leader(S1);
         assert_eq!(
             cluster.request(leader, Request::TransferLeadership { shard: S1, to: NodeId(3) }),
-            Answer::Done
+            ShardResponse::Done
         );
         cluster.run(300);
         assert_eq!(led(&cluster)[2], 0);
@@ -130,7 +130,7 @@ fn full_follower_serves_reads_until_it_lags_and_then_redirects_them() {
     let full = (leader + 1) % 3;
     let read = || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal);
     cluster.nodes[full].multi.reject_proposals(Some(BusyReason::DiskFull));
-    assert_eq!(cluster.request(full, read()), Answer::Value(None));
-    assert_matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. });
-    assert_eq!(cluster.request(full, read()), Answer::Rejected(Rejection::AskAnother { shard: S1 }));
+    assert_eq!(cluster.request(full, read()), ShardResponse::Value(None));
+    assert_matches!(cluster.put(leader, S1, b"a", b"1"), ShardResponse::Written { .. });
+    assert_eq!(cluster.request(full, read()), ShardResponse::Rejected(Rejection::AskAnother { shard: S1 }));
 }

@@ -218,7 +218,7 @@ fn reading_every_shard_causes_no_election() {
     }
     cluster.run(ELECTION_TIMEOUT_MS);
     let served = cluster.nodes.iter().flat_map(|node| node.answers.values());
-    assert_eq!(served.filter(|answer| matches!(answer, Answer::Value(None))).count(), SHARDS as usize);
+    assert_eq!(served.filter(|answer| matches!(answer, ShardResponse::Value(None))).count(), SHARDS as usize);
     assert_eq!(elections(&cluster), before, "no leader should have been replaced");
 }
 
@@ -237,7 +237,7 @@ fn writing_every_shard_at_once_causes_no_election() {
     }
     cluster.run_until("written", |cluster| {
         let answers = cluster.nodes.iter().flat_map(|node| node.answers.values());
-        answers.filter(|answer| matches!(answer, Answer::Written { .. })).count() == SHARDS as usize
+        answers.filter(|answer| matches!(answer, ShardResponse::Written { .. })).count() == SHARDS as usize
     });
     cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
     assert_eq!(elections(&cluster), before, "no leader should have been replaced");
@@ -386,5 +386,5 @@ fn deposed_idle_leader_serves_no_read() {
     let id = cluster.submit(old, crate::cluster::get(S1, b"a", Consistency::Linearizable));
     cluster.run(2 * ELECTION_TIMEOUT_MS);
     let answer = cluster.nodes[old].answers.remove(&id);
-    assert_eq!(answer, Some(Answer::Rejected(Rejection::NotLeader { leader: None })));
+    assert_eq!(answer, Some(ShardResponse::Rejected(Rejection::NotLeader { leader: None })));
 }

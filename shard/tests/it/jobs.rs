@@ -84,7 +84,7 @@ struct Node {
     multi: MultiRaft,
     shards: Vec<ShardId>,
     jobs: Vec<(u64, Job)>,
-    answers: Vec<(RequestId, Answer)>,
+    answers: Vec<(RequestId, ShardResponse)>,
     saves: Vec<(ShardId, floe_raft::ReplicaId, u64)>,
     flushed: Vec<ShardId>,
     now: u64,
@@ -176,7 +176,7 @@ fn command_waiting_for_disk_blocks_only_its_shard_and_keeps_order() {
     node.turns();
     assert!(node.answered().is_empty());
     node.run_job(0);
-    let (_, Answer::Value(Some(value))) = node.answers.remove(0) else { panic!() };
+    let (_, ShardResponse::Value(Some(value))) = node.answers.remove(0) else { panic!() };
     assert_eq!(value.value, "two");
     assert_eq!(node.multi.open_requests(), 0);
 }
@@ -220,7 +220,7 @@ fn hanging_fetch_is_reported_as_fault_and_new_writes_are_rejected() {
     let command = encode_put(1, b"a", b"y").unwrap();
     let refused =
         Request::Write { shard: node.shards[0], command }.submit(&mut node.multi, node.now, RequestId(2));
-    assert_eq!(refused, Err(Answer::Rejected(Rejection::Unavailable { reason })));
+    assert_eq!(refused, Err(ShardResponse::Rejected(Rejection::Unavailable { reason })));
     node.run_job(0);
     assert_eq!((node.answered(), fault(&node), node.multi.standing_still()), (vec![1], None, 0));
     node.put(3, 0, "z");

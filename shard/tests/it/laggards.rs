@@ -46,7 +46,7 @@ fn leader_after_transfer_catches_up_lagging_follower_from_log() {
     let mut cluster = small_logs();
     let [old, new, behind] = one_behind(&mut cluster);
     let to = cluster.nodes[new].addr.node;
-    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), ShardResponse::Done);
     cluster.isolated.clear();
     assert_eq!(cluster.await_leader(S1), new);
     assert_catches_up_by_log(&mut cluster, behind, new);
@@ -102,7 +102,7 @@ fn follower_lagging_in_many_shards_gets_snapshots_without_timeouts() {
         for put in 0..20 {
             let key = [&start[..], &[1, put]].concat();
             let answer = cluster.put(leader, *shard, &key, &[put; 1024]);
-            assert_matches!(answer, Answer::Written { .. });
+            assert_matches!(answer, ShardResponse::Written { .. });
         }
     }
     cluster.run(100);

@@ -33,7 +33,10 @@ fn stopping_node_transfers_all_leaderships_and_accepts_none() {
     let now = cluster.now;
     let leader = cluster.leader_of(shard).expect("every shard has a leader");
     let back = Request::TransferLeadership { shard, to: NodeId(1) };
-    assert_matches!(cluster.request(leader, back), Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
+    assert_matches!(
+        cluster.request(leader, back),
+        ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer))
+    );
     assert!(cluster.now > now && led(&cluster)[0] == 0, "{:?}", led(&cluster));
 }
 

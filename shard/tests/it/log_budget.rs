@@ -37,12 +37,12 @@ fn key(cluster: &Cluster, shard: ShardId, put: usize) -> Vec<u8> {
 
 /// Puts 1 KiB through the shard's leader. It retries during a leadership transfer, because leaders are rebalanced while
 /// one node has more than another.
-fn put(cluster: &mut Cluster, shard: ShardId, put: usize) -> Answer {
+fn put(cluster: &mut Cluster, shard: ShardId, put: usize) -> ShardResponse {
     let key = key(cluster, shard, put);
     loop {
         let leader = cluster.await_leader(shard);
         match cluster.put(leader, shard, &key, &[put as u8; 1024]) {
-            Answer::Rejected(Rejection::Busy(BusyReason::Transfer)) => cluster.turn(),
+            ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer)) => cluster.turn(),
             answer => return answer,
         }
     }
@@ -52,7 +52,7 @@ fn put_all(cluster: &mut Cluster, shards: &[ShardId], puts: usize) {
     for number in 0..puts {
         for &shard in shards {
             let answer = put(cluster, shard, number);
-            assert_matches!(answer, Answer::Written { .. });
+            assert_matches!(answer, ShardResponse::Written { .. });
             for node in &cluster.nodes {
                 let bytes = node.multi.log_bytes();
                 assert!(bytes < BUDGET, "{}: {bytes} bytes of log, put {number} of {shard}", node.addr);
@@ -105,13 +105,13 @@ fn writes_get_busy_while_snapshots_hang_and_succeed_afterwards() {
         node.snapshots_stuck = true;
     }
     let mut written = 0;
-    let busy = Answer::Rejected(Rejection::Busy(BusyReason::LogMemory));
+    let busy = ShardResponse::Rejected(Rejection::Busy(BusyReason::LogMemory));
     loop {
         let answer = put(&mut cluster, shards[written % 4], written);
         if answer == busy {
             break;
         }
-        assert_matches!(answer, Answer::Written { .. });
+        assert_matches!(answer, ShardResponse::Written { .. });
         written += 1;
         assert!(written < 1000, "writes are never rejected");
     }
@@ -140,7 +140,7 @@ fn follower_with_hanging_snapshots_stays_within_budget_while_writes_continue() {
     cluster.nodes[stuck].snapshots_stuck = true;
     for number in 0..1000 {
         let answer = put(&mut cluster, shard, number);
-        assert_matches!(answer, Answer::Written { .. });
+        assert_matches!(answer, ShardResponse::Written { .. });
         let bytes = cluster.nodes[stuck].multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{bytes} bytes of log on the follower, put {number}");
     }
@@ -178,8 +178,9 @@ fn two_leaders_full_of_uncommitted_entries_do_not_deadlock() {
         requests.iter().all(|(node, id)| cluster.nodes[*node].answers.contains_key(id))
     });
     assert!(cluster.now - started_at < 1000 * MS, "{} ns", cluster.now - started_at);
-    let written =
-        |(node, id): &(usize, RequestId)| matches!(cluster.nodes[*node].answers[id], Answer::Written { .. });
+    let written = |(node, id): &(usize, RequestId)| {
+        matches!(cluster.nodes[*node].answers[id], ShardResponse::Written { .. })
+    };
     let count = requests.iter().filter(|requests| written(requests)).count();
     assert!(count * 1024 > BUDGET, "{count} of {} written", requests.len());
 }
@@ -198,7 +199,7 @@ fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
     for number in 0..1000 {
         let key = format!("{number:04}");
         let answer = cluster.put(leader, shard, key.as_bytes(), &[number as u8; 1024]);
-        assert_matches!(answer, Answer::Written { .. });
+        assert_matches!(answer, ShardResponse::Written { .. });
     }
     cluster.isolated = [gone].into();
     let requests: Vec<_> = (0..BUDGET >> 10)
@@ -214,6 +215,6 @@ fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
         cluster.now - started_at
     );
     let first = &cluster.nodes[leader].answers[&requests[0]];
-    assert_matches!(first, Answer::Written { .. });
+    assert_matches!(first, ShardResponse::Written { .. });
     assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "the transfer was restarted");
 }

@@ -62,7 +62,7 @@ fn others(node: usize) -> [usize; 2] {
 fn fill(cluster: &mut Cluster, leader: usize, puts: usize) {
     for put in 0..puts {
         let answer = cluster.put(leader, S1, format!("k{}", put % 50).as_bytes(), &[put as u8; 1024]);
-        assert_matches!(answer, Answer::Written { .. });
+        assert_matches!(answer, ShardResponse::Written { .. });
     }
 }
 
@@ -70,11 +70,11 @@ fn fill(cluster: &mut Cluster, leader: usize, puts: usize) {
 fn puts_gets_and_scans_round_trip() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
-    let Answer::Written { version } = cluster.put(leader, S1, b"a", b"1") else { panic!() };
+    let ShardResponse::Written { version } = cluster.put(leader, S1, b"a", b"1") else { panic!() };
     cluster.put(leader, S1, b"b", b"2");
     let expected = Versioned { version, value: Bytes::from_static(b"1") };
-    assert_eq!(cluster.get(leader, S1, b"a"), Answer::Value(Some(expected)));
-    assert_eq!(cluster.get(leader, S1, b"c"), Answer::Value(None));
+    assert_eq!(cluster.get(leader, S1, b"a"), ShardResponse::Value(Some(expected)));
+    assert_eq!(cluster.get(leader, S1, b"c"), ShardResponse::Value(None));
     let query = Query::Scan {
         start: Bytes::new(),
         end: Bytes::new(),
@@ -84,7 +84,7 @@ fn puts_gets_and_scans_round_trip() {
         view: None,
     };
     let scan = Request::Read { shard: S1, range_epoch: 1, query, consistency: Consistency::Linearizable };
-    let Answer::Rows { rows, rest } = cluster.request(leader, scan) else { panic!() };
+    let ShardResponse::Rows { rows, rest } = cluster.request(leader, scan) else { panic!() };
     assert!(
         rest == Rest::More && rows.len() == 1 && rows[0].key == "b",
         "the scan should stop at its limit: {rest:?}"
@@ -95,7 +95,10 @@ fn puts_gets_and_scans_round_trip() {
         let stale = cluster.request(node, get(S1, b"b", Consistency::ANY_AGE));
         assert_eq!(value_of(&stale), Some(&b"2"[..]));
         let hint = Some(cluster.nodes[leader].addr.node);
-        assert_eq!(cluster.get(node, S1, b"b"), Answer::Rejected(Rejection::NotLeader { leader: hint }));
+        assert_eq!(
+            cluster.get(node, S1, b"b"),
+            ShardResponse::Rejected(Rejection::NotLeader { leader: hint })
+        );
     }
 }
 
@@ -136,9 +139,9 @@ fn stale_epoch_is_refused_with_the_new_descriptor() {
     cluster.nodes[leader].multi.change_descriptor(now, change, descriptor.clone()).unwrap();
     // This write is proposed while its epoch is still valid, but follows the change in the log, so it fails when
     // applied.
-    let refused = Answer::Rejected(Rejection::WrongEpoch { descriptor: Box::new(descriptor) });
+    let refused = ShardResponse::Rejected(Rejection::WrongEpoch { descriptor: Box::new(descriptor) });
     assert_eq!(cluster.put(leader, S1, b"a", b"new"), refused);
-    assert_eq!(cluster.nodes[leader].answers[&change], Answer::Done);
+    assert_eq!(cluster.nodes[leader].answers[&change], ShardResponse::Done);
     // Later requests are rejected before they reach the log.
     assert_eq!(cluster.put(leader, S1, b"a", b"new"), refused);
     assert_eq!(cluster.get(leader, S1, b"a"), refused);
@@ -152,17 +155,17 @@ fn invalid_or_unadmitted_write_is_rejected_before_proposal() {
     let leader = cluster.await_leader(S1);
     let descriptor = Box::new(cluster.map.get(S1).unwrap().clone());
     let outside = cluster.put(leader, S1, b"\xff", b"");
-    assert_eq!(outside, Answer::Rejected(Rejection::OutOfRange { descriptor }));
+    assert_eq!(outside, ShardResponse::Rejected(Rejection::OutOfRange { descriptor }));
     for command in [&b""[..], &[1, 0, 0, 0, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9]] {
         let command = Bytes::copy_from_slice(command);
         let answer = cluster.request(leader, Request::Write { shard: S1, command });
-        assert_matches!(answer, Answer::Rejected(Rejection::BadCommand { .. }));
+        assert_matches!(answer, ShardResponse::Rejected(Rejection::BadCommand { .. }));
     }
     let nowhere = cluster.put(leader, ShardId(99), b"a", b"");
-    assert_eq!(nowhere, Answer::Rejected(Rejection::NoSuchShard { shard: ShardId(99) }));
+    assert_eq!(nowhere, ShardResponse::Rejected(Rejection::NoSuchShard { shard: ShardId(99) }));
     cluster.nodes[leader].multi.reject_proposals(Some(BusyReason::DiskFull));
     let busy = cluster.put(leader, S1, b"a", b"");
-    assert_eq!(busy, Answer::Rejected(Rejection::Busy(BusyReason::DiskFull)));
+    assert_eq!(busy, ShardResponse::Rejected(Rejection::Busy(BusyReason::DiskFull)));
 }
 
 #[test]
@@ -176,17 +179,17 @@ fn nearly_full_disk_accepts_only_deletes() {
     let mut write = |batch: &mut WriteBatch| {
         cluster.request(leader, Request::Write { shard: S1, command: encode(batch, 1).unwrap() })
     };
-    let refused = Answer::Rejected(Rejection::Busy(BusyReason::DiskFull));
+    let refused = ShardResponse::Rejected(Rejection::Busy(BusyReason::DiskFull));
     assert_eq!(write(WriteBatch::new().put("b", "")), refused);
     assert_eq!(write(WriteBatch::new().delete("a").put("b", "")), refused);
     let deleted = write(WriteBatch::new().if_equals("a", "1").delete("a"));
-    assert_matches!(deleted, Answer::Written { .. });
+    assert_matches!(deleted, ShardResponse::Written { .. });
     let deleted = write(WriteBatch::new().delete_range("b", "c"));
-    assert_matches!(deleted, Answer::Written { .. });
+    assert_matches!(deleted, ShardResponse::Written { .. });
     for node in cluster.nodes.iter_mut() {
         node.multi.reject_growth(false);
     }
-    assert_matches!(cluster.put(leader, S1, b"b", b""), Answer::Written { .. });
+    assert_matches!(cluster.put(leader, S1, b"b", b""), ShardResponse::Written { .. });
     cluster.run(100);
     cluster.assert_equal_states(S1);
 }
@@ -214,7 +217,7 @@ fn wedged_leader_steps_down_and_later_reports_its_write_overwritten() {
     cluster.run(100);
     assert!(cluster.nodes[leader].heartbeats_sent > heartbeats, "heartbeats should resume");
     cluster.assert_equal_states(S1);
-    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Rejected(Rejection::Overwritten));
+    assert_eq!(cluster.nodes[leader].answers[&id], ShardResponse::Rejected(Rejection::Overwritten));
 }
 
 #[test]
@@ -235,7 +238,7 @@ fn write_in_flight_completes_after_all_disks_stall_and_recover() {
     }
     cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
     let answer = &cluster.nodes[leader].answers[&id];
-    assert_matches!(answer, Answer::Written { .. });
+    assert_matches!(answer, ShardResponse::Written { .. });
 }
 
 #[test]
@@ -273,7 +276,7 @@ fn overwritten_proposal_is_answered_overwritten() {
     );
     cluster.isolated.clear();
     cluster.run_until("an answer", |cluster| cluster.nodes[old].answers.contains_key(&lost));
-    assert_eq!(cluster.nodes[old].answers[&lost], Answer::Rejected(Rejection::Overwritten));
+    assert_eq!(cluster.nodes[old].answers[&lost], ShardResponse::Rejected(Rejection::Overwritten));
     let value = cluster.get(new, S1, b"a");
     assert_eq!(value_of(&value), Some(&b"2"[..]));
 }
@@ -295,8 +298,10 @@ fn conditional_write_retried_after_leader_crash_is_applied_once() {
     cluster.restart(old, false);
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
-    assert_eq!(cluster.request(new, claim), Answer::ConditionFailed { condition: 0 });
-    let Answer::Value(Some(found)) = cluster.get(new, S1, b"lock") else { panic!("the claim is lost") };
+    assert_eq!(cluster.request(new, claim), ShardResponse::ConditionFailed { condition: 0 });
+    let ShardResponse::Value(Some(found)) = cluster.get(new, S1, b"lock") else {
+        panic!("the claim is lost")
+    };
     assert_eq!(
         (&found.value[..], found.version),
         (&b"mine"[..], before + 1),
@@ -318,7 +323,7 @@ fn isolated_leader_serves_no_stale_read() {
     let read = cluster.submit(old, get(S1, b"a", Consistency::Linearizable));
     cluster.run(1000);
     let answer = cluster.nodes[old].answers.get(&read);
-    assert_matches!(answer, Some(Answer::Rejected(Rejection::NotLeader { .. })));
+    assert_matches!(answer, Some(ShardResponse::Rejected(Rejection::NotLeader { .. })));
 }
 
 #[test]
@@ -434,7 +439,7 @@ fn proposal_covered_by_installed_snapshot_has_unknown_outcome() {
     fill(&mut cluster, new, 400);
     cluster.isolated.clear();
     cluster.run_until("an answer", |cluster| cluster.nodes[old].answers.contains_key(&lost));
-    assert_eq!(cluster.nodes[old].answers[&lost], Answer::Unknown(UnknownReason::LeadershipLost));
+    assert_eq!(cluster.nodes[old].answers[&lost], ShardResponse::Unknown(UnknownReason::LeadershipLost));
     cluster.run(200);
     cluster.assert_equal_states(S1);
 }
@@ -452,7 +457,10 @@ fn proposal_beyond_installed_snapshot_of_later_term_is_answered_overwritten() {
     cluster.isolated.clear();
     cluster.run_until("the snapshot", |cluster| cluster.nodes[old].multi.stats().installs == 1);
     cluster.run(200);
-    assert_eq!(cluster.nodes[old].answers.get(&lost[9]), Some(&Answer::Rejected(Rejection::Overwritten)));
+    assert_eq!(
+        cluster.nodes[old].answers.get(&lost[9]),
+        Some(&ShardResponse::Rejected(Rejection::Overwritten))
+    );
 }
 
 #[test]
@@ -508,10 +516,13 @@ fn leadership_transfer_reaches_member_and_rejects_non_member() {
     cluster.put(old, S1, b"a", b"1");
     let target = others(old)[1];
     let to = cluster.nodes[target].addr.node;
-    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), ShardResponse::Done);
     assert_eq!(cluster.await_leader(S1), target);
     let nobody = Request::TransferLeadership { shard: S1, to: NodeId(77) };
-    assert_eq!(cluster.request(target, nobody), Answer::Rejected(Rejection::NotAMember { node: NodeId(77) }));
+    assert_eq!(
+        cluster.request(target, nobody),
+        ShardResponse::Rejected(Rejection::NotAMember { node: NodeId(77) })
+    );
 }
 
 #[test]

@@ -23,12 +23,14 @@ pub fn seat(node: usize, to: Seat) -> MemberChange {
 }
 
 /// Submits a membership change to the current leader, and retries while an earlier change is in progress.
-pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
+pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> ShardResponse {
     for _ in 0..100 {
         let leader = cluster.await_leader(S1);
         let request = Request::ChangeMembers { shard: S1, changes: changes.to_vec(), force: false };
         match cluster.request(leader, request) {
-            Answer::Rejected(Rejection::Busy(BusyReason::MemberChange) | Rejection::NotLeader { .. }) => {
+            ShardResponse::Rejected(
+                Rejection::Busy(BusyReason::MemberChange) | Rejection::NotLeader { .. },
+            ) => {
                 cluster.run(20);
             }
             answer => return answer,
@@ -55,7 +57,7 @@ fn await_caught_up(cluster: &mut Cluster, node: usize) {
 }
 
 fn add_spare(cluster: &mut Cluster) -> ReplicaId {
-    assert_eq!(change(cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
+    assert_eq!(change(cluster, &[seat(SPARE, Seat::Learner)]), ShardResponse::Done);
     await_caught_up(cluster, SPARE);
     descriptor(cluster, SPARE)
         .replica_on(addr(SPARE).node)
@@ -73,7 +75,7 @@ fn learner_gets_snapshot_and_is_promoted() {
     assert!(cluster.nodes[SPARE].multi.stats().installs == 1, "its first state is a snapshot");
     let stale = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
     assert!(value_of(&stale).is_some());
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), ShardResponse::Done);
     await_caught_up(&mut cluster, SPARE);
     let after = descriptor(&cluster, SPARE);
     assert_eq!((after.epoch.range, after.epoch.membership), (before.range, before.membership + 2));
@@ -103,7 +105,7 @@ fn replacing_a_voter_enters_and_leaves_joint_configuration() {
     add_spare(&mut cluster);
     let removed = crate::others(leader)[1];
     let changes = [seat(SPARE, Seat::Voter), seat(removed, Seat::Vacant)];
-    assert_eq!(change(&mut cluster, &changes), Answer::Done);
+    assert_eq!(change(&mut cluster, &changes), ShardResponse::Done);
     cluster.run_until("the removed replica is destroyed", |cluster| !has_replica(cluster, removed));
     await_caught_up(&mut cluster, SPARE);
     let after = descriptor(&cluster, SPARE);
@@ -117,7 +119,7 @@ fn replacing_a_voter_enters_and_leaves_joint_configuration() {
 #[test]
 fn removed_leader_is_succeeded_and_destroyed() {
     let (mut cluster, old) = four_nodes();
-    assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), ShardResponse::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, old));
     let new = cluster.await_leader(S1);
     assert_ne!(new, old);
@@ -131,7 +133,7 @@ fn replica_being_destroyed_reports_no_fault() {
     let (mut cluster, leader) = four_nodes();
     let removed = (leader + 1) % 3;
     cluster.slow_disks.insert(removed, 50 * MS);
-    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), ShardResponse::Done);
     cluster.run_until("it is destroyed", |cluster| {
         cluster.nodes[removed].multi.status(S1).inspect(|status| assert_eq!(status.fault, None)).is_none()
     });
@@ -144,7 +146,7 @@ fn destroyed_replica_is_not_recreated_by_late_order_even_after_restart() {
     let (mut cluster, leader) = four_nodes();
     let first = add_spare(&mut cluster);
     let old = descriptor(&cluster, leader).clone();
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), ShardResponse::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, SPARE));
     let from = old.replica_on(addr(leader).node).expect("the node is the leader").replica;
     let order = |to, descriptor: &Descriptor| PeerBatch {
@@ -206,7 +208,7 @@ fn removed_replica_is_notified_before_group_quiesces() {
     fill(&mut cluster, leader, 5);
     cluster.run(100);
     let removed = crate::others(leader)[0];
-    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), ShardResponse::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, removed));
     cluster.run(2000);
     let quiet: usize = cluster.nodes.iter().map(|node| node.multi.idle_replicas()).sum();
@@ -219,7 +221,7 @@ fn replica_that_missed_its_removal_learns_of_it_when_campaigning() {
     let removed = crate::others(leader)[0];
     cluster.isolated.insert(removed);
     cluster.run(400);
-    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), ShardResponse::Done);
     cluster.run(3000);
     assert!(has_replica(&cluster, removed), "the partitioned replica cannot know of its removal");
     let term = cluster.nodes[leader].multi.raft(S1).expect("the node is the leader").term();
@@ -246,10 +248,13 @@ fn removed_replica_with_uncommitted_membership_learns_of_its_removal() {
     let leader = cluster.await_leader(S1);
     if leader != new {
         let to = addr(new).node;
-        assert_eq!(cluster.request(leader, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+        assert_eq!(
+            cluster.request(leader, Request::TransferLeadership { shard: S1, to }),
+            ShardResponse::Done
+        );
     }
-    assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), Answer::Done);
-    assert_eq!(change(&mut cluster, &[seat(third, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), ShardResponse::Done);
+    assert_eq!(change(&mut cluster, &[seat(third, Seat::Vacant)]), ShardResponse::Done);
     // Wait until the leader has stopped repeating its removal notices.
     cluster.run(5000);
     let voters = cluster.nodes[old].multi.raft(S1).unwrap().membership().voters.clone();
@@ -266,7 +271,7 @@ fn learner_that_missed_its_removal_learns_of_it_on_restart_or_request() {
         let (mut cluster, leader) = four_nodes();
         add_spare(&mut cluster);
         cluster.isolated.insert(SPARE);
-        assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), Answer::Done);
+        assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), ShardResponse::Done);
         cluster.run(3000);
         assert!(has_replica(&cluster, SPARE), "the partitioned replica cannot know of its removal");
         cluster.restart(SPARE, false);
@@ -279,7 +284,7 @@ fn learner_that_missed_its_removal_learns_of_it_on_restart_or_request() {
             cluster.run(1000);
             assert!(has_replica(&cluster, SPARE), "the learner should have stopped querying its membership");
             let refused = cluster.request(SPARE, crate::write(S1, b"x", b"1"));
-            assert_eq!(refused, Answer::Rejected(Rejection::NotLeader { leader: None }));
+            assert_eq!(refused, ShardResponse::Rejected(Rejection::NotLeader { leader: None }));
         }
         cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, SPARE));
         assert!(cluster.leads(leader, S1), "restarts: {restarts}");
@@ -292,7 +297,7 @@ fn learner_that_missed_its_removal_is_replaced_by_new_replica_on_its_node() {
     let (mut cluster, leader) = four_nodes();
     let first = add_spare(&mut cluster);
     cluster.isolated.insert(SPARE);
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), ShardResponse::Done);
     // Stay partitioned until the leader stops repeating its removal notices, and write so that the shard does not
     // quiesce.
     for puts in 0..30 {
@@ -303,13 +308,13 @@ fn learner_that_missed_its_removal_is_replaced_by_new_replica_on_its_node() {
         cluster.run(100);
     }
     assert!(has_replica(&cluster, SPARE), "the leader should have stopped its removal notices");
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), ShardResponse::Done);
     cluster.run_until("the new replica is created", |cluster| {
         let here = cluster.nodes[SPARE].multi.raft(S1).map(|raft| raft.id());
         here.is_some_and(|here| here > first)
     });
     await_caught_up(&mut cluster, SPARE);
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), ShardResponse::Done);
 }
 
 #[test]
@@ -325,23 +330,27 @@ fn invalid_membership_changes_are_rejected_with_reason() {
         (&[seat(0, Seat::Vacant), seat(1, Seat::Vacant), seat(2, Seat::Vacant)][..], "nobody would be left"),
     ] {
         match change(&mut cluster, changes) {
-            Answer::Rejected(Rejection::BadCommand { reason }) => assert!(reason.contains(part), "{reason}"),
+            ShardResponse::Rejected(Rejection::BadCommand { reason }) => {
+                assert!(reason.contains(part), "{reason}")
+            }
             answer => panic!("{changes:?}: {answer:?}"),
         }
     }
     match change(&mut cluster, &[voter(SPARE)]) {
-        Answer::Rejected(Rejection::BadChange { reason }) => {
+        ShardResponse::Rejected(Rejection::BadChange { reason }) => {
             assert!(reason.contains("join as a learner first"))
         }
         answer => panic!("expected `BadChange`, because a retry may succeed: {answer:?}"),
     }
     let refused = change(&mut cluster, &[seat(SPARE, Seat::Vacant)]);
-    assert_eq!(refused, Answer::Rejected(Rejection::NotAMember { node: addr(SPARE).node }));
+    assert_eq!(refused, ShardResponse::Rejected(Rejection::NotAMember { node: addr(SPARE).node }));
     let leader = cluster.await_leader(S1);
     cluster.isolated.insert(crate::others(leader)[0]);
     cluster.run(400);
     match change(&mut cluster, &[seat(crate::others(leader)[1], Seat::Vacant)]) {
-        Answer::Rejected(Rejection::BadChange { reason }) => assert!(reason.contains("too few"), "{reason}"),
+        ShardResponse::Rejected(Rejection::BadChange { reason }) => {
+            assert!(reason.contains("too few"), "{reason}")
+        }
         answer => panic!("{answer:?}"),
     }
 }
@@ -358,12 +367,12 @@ fn idle_leader_checks_voter_liveness_before_membership_change() {
     cluster.run(3000);
     assert_eq!(cluster.nodes[leader].multi.idle_replicas(), 1, "a dead node does not keep the leader busy");
     let refused = change(&mut cluster, &[seat(alive, Seat::Vacant)]);
-    let Answer::Rejected(Rejection::BadChange { reason }) = refused else { panic!("{refused:?}") };
+    let ShardResponse::Rejected(Rejection::BadChange { reason }) = refused else { panic!("{refused:?}") };
     assert!(reason.contains("too few of the voters"), "{reason}");
     // A change that leaves a live quorum is accepted on the first attempt.
     cluster.run(3000);
-    assert_eq!(change(&mut cluster, &[seat(dead, Seat::Vacant)]), Answer::Done);
-    assert_matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. });
+    assert_eq!(change(&mut cluster, &[seat(dead, Seat::Vacant)]), ShardResponse::Done);
+    assert_matches!(cluster.put(leader, S1, b"a", b"2"), ShardResponse::Written { .. });
 }
 
 #[test]
@@ -371,7 +380,7 @@ fn membership_survives_restart_of_all_nodes() {
     let (mut cluster, leader) = four_nodes();
     add_spare(&mut cluster);
     let changes = [seat(SPARE, Seat::Voter), seat(crate::others(leader)[0], Seat::Learner)];
-    assert_eq!(change(&mut cluster, &changes), Answer::Done);
+    assert_eq!(change(&mut cluster, &changes), ShardResponse::Done);
     cluster.run(300);
     let before = descriptor(&cluster, leader).clone();
     assert_eq!(before.membership().learners.len(), 1, "{before:?}");
@@ -396,9 +405,9 @@ fn membership_survives_restart_of_all_nodes() {
 fn restarted_voter_reaches_member_listed_only_in_its_log() {
     let (mut cluster, leader) = four_nodes();
     for removed in crate::others(leader) {
-        assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+        assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), ShardResponse::Done);
     }
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), ShardResponse::Done);
     // Promote the learner as soon as it responds, before a snapshot is ready for it, and then partition it. The change
     // is now in the log of the only voter, and nowhere else.
     let promotion =

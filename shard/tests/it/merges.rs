@@ -13,7 +13,7 @@ fn descriptor(cluster: &Cluster, shard: ShardId) -> Descriptor {
     cluster.nodes[0].multi.descriptor(shard).expect("the shard is there").clone()
 }
 
-fn request_merge(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), Answer> {
+fn request_merge(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), ShardResponse> {
     let leader = cluster.await_leader(shard);
     let epoch = descriptor(cluster, shard).epoch.range;
     let now = cluster.now;

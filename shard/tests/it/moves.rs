@@ -23,7 +23,7 @@ fn carry_out(cluster: &mut Cluster, order: Move) {
         cluster.turn();
     }
     let mut answers = cluster.nodes.iter().flat_map(|node| node.answers.values());
-    assert_eq!(answers.find(|answer| matches!(answer, Answer::Unknown(_))), None);
+    assert_eq!(answers.find(|answer| matches!(answer, ShardResponse::Unknown(_))), None);
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn leader_replica_moves_even_as_sole_voter_and_stale_order_is_ignored() {
     for voters in [3, 1] {
         let (mut cluster, leader) = four_nodes();
         for other in others(leader).into_iter().take(3 - voters) {
-            assert_eq!(change(&mut cluster, &[seat(other, Seat::Vacant)]), Answer::Done);
+            assert_eq!(change(&mut cluster, &[seat(other, Seat::Vacant)]), ShardResponse::Done);
         }
         let there = order(&cluster, leader, SPARE);
         carry_out(&mut cluster, there);
@@ -53,7 +53,7 @@ fn new_replica_without_state_is_not_promoted_and_serves_no_reads() {
     carry_out(&mut cluster, stuck);
     assert!(has_replica(&cluster, SPARE) && has_replica(&cluster, from));
     let read = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
-    assert_eq!(read, Answer::Rejected(Rejection::AskAnother { shard: S1 }));
+    assert_eq!(read, ShardResponse::Rejected(Rejection::AskAnother { shard: S1 }));
     let manual_change = change(&mut cluster, &[seat(SPARE, Seat::Voter), seat(from, Seat::Vacant)]);
     assert!(format!("{manual_change:?}").contains("has not caught up"), "{manual_change:?}");
     carry_out(&mut cluster, Move { is_given_up: true, ..stuck });
@@ -70,7 +70,7 @@ fn first_shard_defers_membership_changes_until_meta_shard_is_alive() {
     assert!((0..3).all(|node| cluster.nodes[node].multi.meta_founders().is_some()));
     cluster.nodes[leader].multi.note_meta_alive();
     cluster.run(500);
-    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Done);
+    assert_eq!(cluster.nodes[leader].answers[&id], ShardResponse::Done);
     cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);
     cluster.run(500);
     assert!(
@@ -97,7 +97,7 @@ fn replica_stops_at_entry_from_later_release() {
 fn move_order_wakes_quiescent_leader_and_completes() {
     let (mut cluster, leader) = four_nodes();
     let order = order(&cluster, others(leader)[0], SPARE);
-    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), ShardResponse::Done);
     cluster.run(3000);
     cluster.nodes[leader].multi.order_move(cluster.now, order);
     cluster.run_until("the move ends", |cluster| order.is_over(descriptor(cluster, leader)));

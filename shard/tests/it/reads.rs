@@ -16,7 +16,7 @@ fn follower_and_learner_reads_see_all_acknowledged_writes() {
     cluster.put(leader, S1, b"a", b"0");
     let learner = MemberChange { node: cluster.nodes[3].addr.node, to: Seat::Learner };
     let change = Request::ChangeMembers { shard: S1, changes: vec![learner], force: false };
-    assert_eq!(cluster.request(leader, change), Answer::Done);
+    assert_eq!(cluster.request(leader, change), ShardResponse::Done);
     cluster.run_until("a learner", |cluster| cluster.nodes[3].multi.raft(S1).is_some());
     cluster.run(100);
     let others = [others(leader)[0], others(leader)[1], 3];
@@ -78,7 +78,7 @@ fn partitioned_follower_rejects_read_within_election_timeout() {
     cluster.isolated.insert(alone);
     let began = cluster.now;
     let answer = cluster.request(alone, get(S1, b"a", LOCAL));
-    assert_matches!(answer, Answer::Rejected(Rejection::NotLeader { .. }));
+    assert_matches!(answer, ShardResponse::Rejected(Rejection::NotLeader { .. }));
     let waited = (cluster.now - began) / MS;
     assert!(waited <= 301, "{waited} ms, an election timeout has 300");
 }
@@ -111,7 +111,7 @@ fn deposed_idle_leader_rejects_stale_read_beyond_its_bound() {
     cluster.run(400);
     let max = Duration::from_millis(300);
     let answer = cluster.request(old, get(S1, b"a", Consistency::Stale { max }));
-    assert_matches!(answer, Answer::Rejected(Rejection::TooStale { .. }));
+    assert_matches!(answer, ShardResponse::Rejected(Rejection::TooStale { .. }));
 }
 
 /// The follower sends its ReadIndex request to a deposed leader, which it still believes to be the leader.
@@ -133,7 +133,7 @@ fn deposed_leader_gives_no_read_index_to_remaining_follower() {
     cluster.put(new, S1, b"a", b"new");
     assert!(cluster.leads(old, S1), "the old leader should not know yet that it was deposed");
     let answer = cluster.request(follower, get(S1, b"a", LOCAL));
-    assert_matches!(answer, Answer::Rejected(Rejection::NotLeader { .. }));
+    assert_matches!(answer, ShardResponse::Rejected(Rejection::NotLeader { .. }));
 }
 
 #[test]
@@ -231,18 +231,23 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     cluster.put(leader, S1, b"a", b"1");
     cluster.run(200);
     let alone = others(leader)[0];
-    assert_matches!(cluster.request(alone, get(S1, b"a", stale(10))), Answer::Value(Some(_)));
+    assert_matches!(cluster.request(alone, get(S1, b"a", stale(10))), ShardResponse::Value(Some(_)));
     cluster.isolated.insert(alone);
     let began = cluster.now;
-    assert_matches!(cluster.request(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_)));
+    assert_matches!(cluster.request(alone, get(S1, b"a", stale(200))), ShardResponse::Value(Some(_)));
     assert_eq!(cluster.now, began, "a fresh follower should respond immediately");
     cluster.run(150);
     let answer = cluster.request(alone, get(S1, b"a", stale(200)));
-    let Answer::Rejected(Rejection::TooStale { age: Some(age) }) = answer else { panic!("{answer:?}") };
+    let ShardResponse::Rejected(Rejection::TooStale { age: Some(age) }) = answer else {
+        panic!("{answer:?}")
+    };
     let since_cut = Duration::from_nanos(cluster.now - began);
     let most = since_cut + Duration::from_millis(100);
     assert!(since_cut <= age && age <= most, "{age:?} old, cut off for {since_cut:?}");
-    assert_matches!(cluster.request(alone, get(S1, b"a", Consistency::ANY_AGE)), Answer::Value(Some(_)));
+    assert_matches!(
+        cluster.request(alone, get(S1, b"a", Consistency::ANY_AGE)),
+        ShardResponse::Value(Some(_))
+    );
 }
 
 #[test]
@@ -285,5 +290,5 @@ fn core_heartbeats_of_idle_leader_do_not_prove_freshness() {
         "core heartbeats should keep the follower idle"
     );
     let answer = cluster.request(follower, get(S1, b"a", stale(100)));
-    assert_matches!(answer, Answer::Rejected(Rejection::TooStale { .. }));
+    assert_matches!(answer, ShardResponse::Rejected(Rejection::TooStale { .. }));
 }

@@ -41,7 +41,7 @@ fn corrupt_leader_serves_no_reads_and_is_repaired() {
     cluster.nodes[leader].multi.record_corruption(S1, "its rows differ".into());
     assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
     let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
-    assert_eq!(answer, Answer::Rejected(Rejection::AskAnother { shard: S1 }));
+    assert_eq!(answer, ShardResponse::Rejected(Rejection::AskAnother { shard: S1 }));
     assert_repaired(&mut cluster, leader);
 }
 
@@ -150,7 +150,7 @@ fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
     let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
     let change = Request::ChangeMembers { shard: S1, changes, force: true };
     let answer = cluster.request(leader, change.clone());
-    let Answer::Rejected(Rejection::BadChange { reason }) = &answer else { panic!("{answer:?}") };
+    let ShardResponse::Rejected(Rejection::BadChange { reason }) = &answer else { panic!("{answer:?}") };
     assert!(reason.contains("only damaged voters would remain"), "{reason}");
     cluster.put(leader, S1, b"key", b"later");
 
@@ -182,6 +182,9 @@ fn corrupt_former_leader_is_destroyed_despite_unapplied_proposals() {
     let changes = vec![seat(corrupted, Seat::Vacant)];
     cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
     cluster.run_until("it has left", |cluster| !has_replica(cluster, corrupted));
-    assert_eq!(cluster.nodes[corrupted].answers[&pending], Answer::Unknown(UnknownReason::LeadershipLost));
+    assert_eq!(
+        cluster.nodes[corrupted].answers[&pending],
+        ShardResponse::Unknown(UnknownReason::LeadershipLost)
+    );
     assert_eq!(value_of(&cluster.get(leader, S1, b"key")), Some(&b"value"[..]));
 }

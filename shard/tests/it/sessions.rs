@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, MS, value_of};
 use bytes::Bytes;
 use floe_shard::*;
 
-const BUSY: Answer = Answer::Rejected(Rejection::Busy(BusyReason::LogMemory));
+const BUSY: ShardResponse = ShardResponse::Rejected(Rejection::Busy(BusyReason::LogMemory));
 const EXPIRE_AFTER_MS: u64 = 3_000;
 
 pub fn addition(shard: ShardId, handle: u128, number: u64, lowest_open: u64) -> Request {
@@ -33,7 +33,7 @@ fn short_lived(handles: u64) -> Vec<Request> {
 }
 
 /// Sends all requests to the shard's leader at once, and waits for their responses.
-fn request_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
+fn request_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<ShardResponse> {
     let leader = cluster.await_leader(S1);
     let ids: Vec<_> = requests.iter().map(|request| cluster.submit(leader, request.clone())).collect();
     cluster
@@ -41,12 +41,12 @@ fn request_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
     ids.iter().map(|id| cluster.nodes[leader].answers.remove(id).unwrap()).collect()
 }
 
-fn is_done(answer: &Answer) -> bool {
-    matches!(answer, Answer::Value(Some(_)))
+fn is_done(answer: &ShardResponse) -> bool {
+    matches!(answer, ShardResponse::Value(Some(_)))
 }
 
-fn is_forgotten(answer: &Answer) -> bool {
-    matches!(answer, Answer::Rejected(Rejection::Forgotten { .. }))
+fn is_forgotten(answer: &ShardResponse) -> bool {
+    matches!(answer, ShardResponse::Rejected(Rejection::Forgotten { .. }))
 }
 
 fn count(cluster: &mut Cluster) -> usize {
@@ -205,7 +205,7 @@ fn session_tables_of_one_core_share_a_budget() {
     assert!(request_all(&mut cluster, &short_lived(300)).iter().all(is_done));
     let elsewhere = [addition(ShardId(2), 1, 5000, 5000)];
     assert_eq!(request_all(&mut cluster, &elsewhere), [BUSY]);
-    assert_matches!(cluster.put(0, S1, b"b", b"plain"), Answer::Written { .. });
+    assert_matches!(cluster.put(0, S1, b"b", b"plain"), ShardResponse::Written { .. });
     assert!(
         is_done(&request_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]),
         "a write that frees an earlier result is admitted"

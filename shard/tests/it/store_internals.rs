@@ -108,7 +108,7 @@ impl Core {
     }
 
     /// Returns the answer if there is one without a turn.
-    fn submit(&mut self, request: Request) -> Option<Answer> {
+    fn submit(&mut self, request: Request) -> Option<ShardResponse> {
         self.now += 1;
         request.submit(&mut self.multi, self.now, RequestId(self.now)).err()
     }
@@ -152,7 +152,7 @@ fn cached_gets_need_no_job_and_are_spread_over_turns() {
     );
     assert!(outputs.iter().all(|out| out.jobs.is_empty()));
     answers.extend(outputs.into_iter().flat_map(|out| out.answers).map(|(_, answer)| answer));
-    assert_eq!(answers.iter().filter(|answer| matches!(answer, Answer::Value(Some(_)))).count(), 40);
+    assert_eq!(answers.iter().filter(|answer| matches!(answer, ShardResponse::Value(Some(_)))).count(), 40);
 
     assert_eq!(core.submit(get(shard, UNCACHED_KEY, Consistency::ANY_AGE)), None);
     assert_eq!(core.turns().iter().map(|out| out.jobs.len()).sum::<usize>(), 1);

@@ -85,7 +85,7 @@ fn idle_groups_do_no_work_and_serve_reads_under_lease() {
         let id = cluster.submit(leader, Request::Read { shard, range_epoch: 1, query, consistency });
         assert_eq!(
             cluster.nodes[leader].answers.get(&id),
-            Some(&Answer::Value(None)),
+            Some(&ShardResponse::Value(None)),
             "the read is answered immediately"
         );
     }
@@ -99,7 +99,7 @@ fn write_takes_two_leader_steps_and_one_step_per_follower() {
     let turns = |cluster: &Cluster| nodes.map(|node| cluster.nodes[node].replica_turns);
     let before = turns(&cluster);
     for _ in 0..5 {
-        assert_matches!(cluster.put(nodes[0], S1, b"a", b"1"), Answer::Written { .. });
+        assert_matches!(cluster.put(nodes[0], S1, b"a", b"1"), ShardResponse::Written { .. });
     }
     assert_eq!(turns(&cluster), [before[0] + 10, before[1] + 5, before[2] + 5]);
 }
@@ -110,7 +110,7 @@ fn write_takes_four_messages_and_commit_index_is_sent_lazily() {
     let messages = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.group_messages_sent).sum::<u64>();
     let before = messages(&cluster);
     for _ in 0..10 {
-        assert_matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. });
+        assert_matches!(cluster.put(leader, S1, b"a", b"1"), ShardResponse::Written { .. });
     }
     cluster.run(5);
     assert_eq!(messages(&cluster) - before, 40);
@@ -185,7 +185,7 @@ fn leader_regains_lease_after_failed_transfer() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     cluster.held.insert((leader, follower));
     let answer = cluster.request(leader, Request::TransferLeadership { shard: S1, to: addr(follower).node });
-    assert_eq!(answer, Answer::Rejected(Rejection::Busy(BusyReason::Transfer)));
+    assert_eq!(answer, ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer)));
     cluster.run_until("a lease", |cluster| has_lease(cluster, leader, S1));
 }
 
@@ -202,7 +202,7 @@ fn large_entry_causes_no_election_and_does_not_slow_later_failover() {
     for step in [1, 2] {
         cluster.nodes[(leader + step) % 3].busy_until = cluster.now + 700 * MS;
     }
-    assert_matches!(cluster.put(leader, S1, b"\0", b"1"), Answer::Written { .. });
+    assert_matches!(cluster.put(leader, S1, b"\0", b"1"), ShardResponse::Written { .. });
     await_idle(&mut cluster);
     assert_eq!(terms(&cluster), before);
     cluster.isolated.insert(leader);
@@ -217,9 +217,11 @@ fn releases_queued_for_calls_to_absent_replicas_are_bounded() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
-    let call = |shard| GroupBeatReply { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
+    let call =
+        |shard| GroupBeatResponse { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
     let releases_after = |cluster: &mut Cluster, shards: std::ops::Range<u64>| {
-        let beat_reply = Some(BeatReply { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
+        let beat_reply =
+            Some(BeatResponse { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
         let mut batch = PeerBatch { beat_reply, ..PeerBatch::default() };
         cluster.nodes[leader].multi.receive(cluster.now, addr(follower), &mut batch);
         let mut released = std::collections::BTreeSet::new();
@@ -344,7 +346,7 @@ fn removed_replica_that_misses_its_notices_is_released_and_destroyed() {
     let changes = vec![MemberChange { node: addr(follower).node, to: Seat::Vacant }];
     assert_eq!(
         cluster.request(leader, Request::ChangeMembers { shard: S1, changes, force: false }),
-        Answer::Done
+        ShardResponse::Done
     );
     cluster.run_until("destroyed", |cluster| cluster.nodes[follower].multi.raft(S1).is_none());
 }
@@ -388,8 +390,9 @@ fn release_is_not_sent_before_leaders_turn() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
-    let response = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
-    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![response] });
+    let response =
+        GroupBeatResponse { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
+    let beat_reply = Some(BeatResponse { boot_epoch: 1, groups: vec![response] });
     let now = cluster.now + 30 * MS;
     let multi = &mut cluster.nodes[leader].multi;
     multi.receive(now, addr(follower), &mut PeerBatch { beat_reply, ..PeerBatch::default() });
@@ -430,8 +433,8 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let answer = Some(support::HeartbeatResponse { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
-    let groups = vec![GroupBeatReply { shard: S1, from, to, term, read_round: 0, stamp }];
-    let beat_reply = Some(BeatReply { boot_epoch: 1, groups });
+    let groups = vec![GroupBeatResponse { shard: S1, from, to, term, read_round: 0, stamp }];
+    let beat_reply = Some(BeatResponse { boot_epoch: 1, groups });
     multi.receive(now + 1, second, &mut PeerBatch { beat_reply, ..PeerBatch::default() });
     let mut confirmed = multi.raft(S1).unwrap().confirmed_followers();
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));

@@ -41,7 +41,7 @@ impl Form {
     /// Returns the text of a string or a word, without the leading colon of a keyword.
     pub fn name(&self) -> Option<&str> {
         match self {
-            Self::Text(text) | Self::Word(text) => Some(text.strip_prefix(':').unwrap_or(text)),
+            Self::Text(text) | Self::Word(text) => Some(text.trim_prefix(':')),
             Self::Nil | Self::List(_) | Self::Map(_) => None,
         }
     }
@@ -173,7 +173,7 @@ impl<'a> Reader<'a> {
             // A character literal, such as `\a` or `\newline`.
             Some('\\') => {
                 self.take();
-                let first = self.take().map(String::from).unwrap_or_default();
+                let first = self.take().map_or_default(String::from);
                 let more = self.word();
                 Ok(Form::Text(first + more))
             }

@@ -261,7 +261,7 @@ fn syntax_of(text: &str) -> Syntax {
     let trim = |text: &'_ str| text.trim_start_matches(['\u{feff}', ' ', '\t', '\r', '\n']).to_owned();
     // Only the beginning is needed, and it is cheap to copy.
     let beginning = trim(&text.chars().take(4096).collect::<String>());
-    let first = trim(beginning.strip_prefix('[').unwrap_or(&beginning));
+    let first = trim(beginning.trim_prefix('['));
     match first.strip_prefix('{') {
         Some(inside) if trim(inside).starts_with('"') => Syntax::Json,
         _ => Syntax::Edn,

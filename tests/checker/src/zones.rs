@@ -119,8 +119,7 @@ fn zones(clusters: &BTreeMap<u64, Cluster>) -> Result<Vec<Zone>, String> {
     let zone = |(value, cluster): (&u64, &Cluster)| (cluster.first_answer, cluster.last_call, *value);
     let mut zones: Vec<Zone> = clusters.iter().map(zone).filter(|(from, to, _)| from < to).collect();
     zones.sort_unstable();
-    for pair in zones.windows(2) {
-        let [(from, to, value), (other_from, other_to, other)] = [pair[0], pair[1]];
+    for &[(from, to, value), (other_from, other_to, other)] in zones.array_windows() {
         if other_from < to {
             return Err(format!(
                 "value {value} is current from {from} to {to}, and value {other} from {other_from} to {other_to}"

@@ -480,7 +480,7 @@ impl RunPlan {
     fn enlarge_cluster(&mut self) {
         let mut random = Random::new(self.seed ^ 0x71DE);
         let (nodes, cores) = *random.pick(&[(3, [4, 8, 16]), (7, [1, 2, 4]), (9, [1, 1, 2])]);
-        self.cores = (0..self.cores.len().max(nodes)).map(|_| *random.pick(&cores)).collect();
+        self.cores = Vec::from_fn(self.cores.len().max(nodes), |_| *random.pick(&cores));
         self.distance_ns_max = *random.pick(&[MS, 4 * MS]);
         self.meta = MetaShardMode::Idle;
     }

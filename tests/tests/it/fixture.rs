@@ -44,7 +44,7 @@ pub fn address() -> String {
 /// Finds `count` consecutive ports on which nothing is listening, and that no other test gets. Returns the first.
 pub fn consecutive_ports(count: usize) -> u16 {
     let mut attempts = std::iter::repeat_with(|| free_ports(count)).take(1000);
-    attempts.find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
+    attempts.find(|ports| ports.array_windows().all(|[a, b]| *b == a + 1)).unwrap()[0]
 }
 
 /// Connects a remote client with this node as its only initial endpoint.

@@ -182,7 +182,7 @@ pub fn run(
         }
     }
 
-    let challenger = ranked(&sweep, goal).first().map(|best| best.changes.clone()).unwrap_or_default();
+    let challenger = ranked(&sweep, goal).first().map_or_default(|best| best.changes.clone());
     let mut result =
         SearchResult { goal, sweep, untried, challenger, duel: Vec::new(), recommended: Vec::new() };
     if !result.challenger.is_empty() {

@@ -54,7 +54,7 @@ pub(super) fn choose_prefix(client: &Client, options: &Endpoints) -> Result<Stri
 fn has_few_rows_after(client: &Client, prefix: &str) -> Result<bool, ReadError> {
     let admin = client.admin();
     let shard = admin.shards().into_iter().find(|(_, range)| range.contains(prefix.as_bytes()));
-    let end = shard.map(|(_, range)| range.end).unwrap_or_default();
+    let end = shard.map_or_default(|(_, range)| range.end);
     match admin.size_of_blocking(KeyRange { start: prefix.to_owned().into(), end }) {
         // A role that is limited to a prefix can't see other rows. It can't merge either, so the run won't split
         // anything.

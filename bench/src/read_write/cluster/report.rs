@@ -82,8 +82,7 @@ pub struct PhaseReport {
     pub route: Route,
     /// Clients that connected over TCP, with `--remote`.
     pub remote_clients: Option<u16>,
-    /// Whether all connections used TLS. It is omitted when false, to match reports from older builds.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Whether all connections used TLS.
     pub tls: bool,
     /// The length of the measured window.
     pub seconds: f64,

@@ -8,7 +8,7 @@ use super::ttl::TtlError;
 use super::version::VersionError;
 use crate::key_text::escape;
 use floe_shard::KEY_BYTES_MAX;
-use floe_shard::{Answer, BadDescriptor, BusyReason, CommandError, Rejection};
+use floe_shard::{BadDescriptor, BusyReason, CommandError, Rejection, ShardResponse};
 
 /// Why a meta request was rejected. It had no effect on the registry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -115,14 +115,14 @@ pub(crate) enum MetaShardError {
     Unavailable(String),
     /// The replica responded to a proposal in any other way.
     #[error("{0:?}")]
-    NotProposed(Box<Answer>),
+    NotProposed(Box<ShardResponse>),
 }
 
-impl From<Answer> for MetaShardError {
-    fn from(answer: Answer) -> Self {
+impl From<ShardResponse> for MetaShardError {
+    fn from(answer: ShardResponse) -> Self {
         match answer {
-            Answer::Rejected(Rejection::Busy(reason)) => Self::Busy(reason),
-            Answer::Rejected(Rejection::Unavailable { reason }) => Self::Unavailable(reason),
+            ShardResponse::Rejected(Rejection::Busy(reason)) => Self::Busy(reason),
+            ShardResponse::Rejected(Rejection::Unavailable { reason }) => Self::Unavailable(reason),
             other => Self::NotProposed(other.into()),
         }
     }

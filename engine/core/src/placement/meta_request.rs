@@ -37,7 +37,7 @@ pub struct Report {
     pub(crate) has_meta_replica: bool,
     /// Whether the node's state machine implements `split`.
     pub(crate) can_split: bool,
-    /// Whether it implements `merge`. This field occupies what used to be padding.
+    /// Whether it implements `merge`.
     pub(crate) can_merge: bool,
     /// The shards that the node leads and that have changed, and the shards for which it knows no leader.
     pub(crate) shards: Vec<ShardReport>,
@@ -53,7 +53,7 @@ pub struct ShardReport {
     pub(crate) bytes: u64,
     /// How much of the shard has been sent to the target of a move.
     pub(crate) percent: u8,
-    /// The shard gets too many requests to merge automatically. This field occupies what used to be padding.
+    /// The shard gets too many requests to merge automatically.
     pub(crate) is_busy: bool,
     /// The key at which the shard should split because of its size or load.
     pub(crate) split_at: Option<Vec<u8>>,
@@ -201,7 +201,7 @@ where
     decode_with_magic(MAGIC, bytes)
 }
 
-/// A node's load over the last few seconds. The archived layout is part of protocol 7.
+/// A node's load over the last few seconds. The archived layout is part of the protocol.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub(crate) node: u64,

@@ -67,7 +67,7 @@ impl RangePin {
         self
     }
 
-    /// Prefers leaders on nodes that have this label, such as `region=eu`. Requires cluster version 0.4.
+    /// Prefers leaders on nodes that have this label, such as `region=eu`.
     #[must_use]
     pub fn leader(self, label: impl Into<String>) -> Self {
         Self { leader: Some(label.into()), ..self }

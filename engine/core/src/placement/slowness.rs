@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 const SLOW_FACTOR: u64 = 5;
 pub const SLOW_NS: Nanos = 20_000_000;
 
-/// A node's typical latencies. The archived layout is part of protocol 7.
+/// A node's typical latencies. The archived layout is part of the protocol.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLatencies {
     round_trip_ns: Option<Nanos>,

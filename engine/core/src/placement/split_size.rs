@@ -26,8 +26,7 @@ impl Policy {
     }
 
     /// Sets a fixed [`Policy::split_bytes`], or with `None` lets the cluster
-    /// [choose it](Policy::has_automatic_split_size). Finish the upgrade to release 0.6 before you pass `None`, because
-    /// an earlier release takes that for a fixed 512 MiB.
+    /// [choose it](Policy::has_automatic_split_size).
     pub fn set_split_bytes(&mut self, bytes: Option<u64>) {
         match bytes {
             Some(bytes) => {

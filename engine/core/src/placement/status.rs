@@ -41,7 +41,6 @@ pub struct ClusterStatus {
     /// Whether every shard has a leader, and no move or split is in progress or waiting to start.
     pub is_settled: bool,
     /// The cluster version, which is the release whose formats the cluster writes.
-    // This field occupies what used to be padding in the archived layout.
     pub version: ClusterVersion,
 }
 

@@ -1,6 +1,6 @@
 //! The TTL rules, which say which key ranges expire. They are stored in one row of the meta shard, together with
 //! the clock that measures the age of their marks (see the `expiry` module). The archived layouts are an on-disk
-//! format and part of protocol 7.
+//! format and part of the protocol.
 
 use crate::key_text::escape;
 use bytes::Bytes;

@@ -16,8 +16,8 @@
 //! later the backup is restored. However often the copy is started, its list of starts never contains B. When node
 //! 1 mentions B in its hello, node 2 knows that it is outdated.
 //!
-//! A node that has learned this persists the verdict and connects to no peer. Builds before protocol 6 could also
-//! reach that verdict for a healthy node that had been given another node's address. An operator can have such a
+//! A node that has learned this persists the verdict and connects to no peer. A stored verdict can also be
+//! about a healthy node that was once given another node's address. An operator can have such a
 //! verdict dropped ([`PeerIncarnations::recheck`]), so that the peers check the node again.
 //!
 //! Two cases are not detected. One is a copy that was taken while the node was running and restored before its next

@@ -150,7 +150,7 @@ fn active_transaction_renews_its_lock_in_a_shard_that_it_no_longer_reads() {
     let received = port.received.lock().clone();
     let of_first_shard = received.iter().filter(|request| request.shard == received[0].shard);
     let times = Vec::from_iter(of_first_shard.map(|request| request.at).chain([port.clock()]));
-    assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 10 * SECOND), "renewed too rarely: {times:?}");
+    assert!(times.array_windows().all(|[a, b]| b - a <= 10 * SECOND), "renewed too rarely: {times:?}");
     assert!(times.len() < 12, "renewed too often: {times:?}");
 }
 

@@ -165,7 +165,7 @@ struct ChecksumScan {
 
 impl ChecksumScan {
     fn new(state: CheckedState) -> Self {
-        let start = state.rows.as_ref().map(|rows| rows.range.start.clone()).unwrap_or_default();
+        let start = state.rows.as_ref().map_or_default(|rows| rows.range.start.clone());
         let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
         digest.update(&state.hash.to_le_bytes());
         Self { state, start, rows: 0, digest }

@@ -38,7 +38,7 @@ use crate::tuning::CoreMemory;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{BusyReason, Rejection, RequestId, UnknownReason};
-use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
+use floe_shard::{Consistency, CoreAddr, NodeId, Route, ShardId, ShardResponse, ViewId};
 use std::collections::BTreeSet;
 
 /// While responses are processed, the request this many places ahead is prefetched.
@@ -277,7 +277,11 @@ impl Router {
         self.finish(id, Response::Rejected(Rejection::ViewGone), cx);
     }
 
-    pub(crate) fn dispatch_answers(&mut self, answers: &mut Vec<(RequestId, Answer)>, cx: &mut Context) {
+    pub(crate) fn dispatch_answers(
+        &mut self,
+        answers: &mut Vec<(RequestId, ShardResponse)>,
+        cx: &mut Context,
+    ) {
         let mut answers = answers.drain(..);
         while let Some((id, answer)) = answers.next() {
             if let Some((ahead, _)) = answers.as_slice().get(PREFETCH_DISTANCE) {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, ErrorKind};
+use std::mem::DropGuard;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -179,13 +180,7 @@ impl Monitor {
 
     /// Counts a call as in progress until the result is dropped.
     pub(super) fn begin(&self, call: Call) -> impl Drop {
-        struct Pending<'a>(&'a Monitor, Slot);
-        impl Drop for Pending<'_> {
-            fn drop(&mut self) {
-                self.0.vacate(self.1);
-            }
-        }
-        Pending(self, self.occupy(call))
+        DropGuard::new(self.occupy(call), |slot| self.vacate(slot))
     }
 
     pub(super) fn occupy(&self, call: Call) -> Slot {

@@ -41,7 +41,7 @@ pub(super) enum CallResult {
     Ended(Arc<Completions>, u32, Box<Response>),
     /// A plain call was sent to the wrong shard, and has to be routed again.
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
-    Answer(Arc<Slot>, Box<Response>),
+    ShardResponse(Arc<Slot>, Box<Response>),
 }
 
 impl Call {
@@ -122,7 +122,7 @@ impl Call {
                 CallResult::Misrouted(block, place, Box::new(Misrouted { request, deadline, rejection }))
             }
             (Self::Plain(call), answer) => CallResult::Ended(call.block, call.place, Box::new(answer)),
-            (Self::Op(_, slot), answer) => CallResult::Answer(slot, Box::new(answer)),
+            (Self::Op(_, slot), answer) => CallResult::ShardResponse(slot, Box::new(answer)),
         }
     }
 }
@@ -165,7 +165,7 @@ pub(super) fn deliver(all: impl IntoIterator<Item = CallResult>) {
             }
             CallResult::Ended(block, place, answer) => block.receive(place, *answer),
             CallResult::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
-            CallResult::Answer(slot, answer) => slot.answer(*answer),
+            CallResult::ShardResponse(slot, answer) => slot.answer(*answer),
         }
     }
 }

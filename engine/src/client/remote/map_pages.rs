@@ -66,7 +66,8 @@ mod tests {
         while let Some(key) = map.next_key() {
             let inner = boundaries(pages.next().unwrap()).split(' ');
             let ends = Vec::from_iter([""].into_iter().chain(inner).chain([""]));
-            let ranges = ends.windows(2).map(|two| KeyRange { start: two[0].into(), end: two[1].into() });
+            let ranges =
+                ends.array_windows().map(|&[start, end]| KeyRange { start: start.into(), end: end.into() });
             let shard = |range| Descriptor { range, ..pre_split(&[NodeId(1)], 1, 1).remove(0) }.encode();
             let page = ranges.skip_while(|range| !range.contains(&key)).take(2);
             map.add(&Page { shards: page.map(|range| (shard(range).to_vec(), 1)).collect() })?;

@@ -66,7 +66,7 @@ impl Usage {
         if parks {
             let fits = self.polls.calls < POLLS.calls && self.polls.bytes + size <= POLLS.bytes;
             // A watch treats this reason as the signal to poll without parking.
-            return if fits { Ok(()) } else { Err(BusyReason::Requests) };
+            return fits.ok_or(BusyReason::Requests);
         }
         if self.requests.calls + lookups.calls >= REQUESTS.calls {
             return Err(BusyReason::Requests);

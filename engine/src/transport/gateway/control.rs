@@ -59,7 +59,7 @@ impl ClientContext {
         let mut reads = Vec::new();
         for envelope in envelopes {
             let Envelope::Request { id, remaining_ns, op } = envelope else {
-                return Err(SessionError::Answer);
+                return Err(SessionError::ShardResponse);
             };
             let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
             let Some(admitted) = self.admit_or_reject(id, op, deadline) else { continue };

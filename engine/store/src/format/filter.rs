@@ -7,8 +7,7 @@
 //! ```
 //!
 //! Besides the keys, the filter contains their prefixes of each listed length, if the key is at least that long and the
-//! prefix has the marker (`prefixes.rs`). The lengths are ascending. There are none below cluster version 0.5, and
-//! there is no marker below 0.6.
+//! prefix has the marker (`prefixes.rs`). The lengths are ascending. A table may have no lengths, or no marker.
 
 use bytes::{Buf, BufMut};
 pub(crate) use xxhash_rust::xxh3::xxh3_64 as hash_of;

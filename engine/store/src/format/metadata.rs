@@ -10,7 +10,7 @@ use super::Keys;
 use super::block::{self, BlockCompression, BlockKind, HEADER_BYTES};
 use super::rows::{ROWS_PER_RESTART, RowBlock, RowsBuilder};
 
-/// The name of an optional property, from cluster version 0.5 on.
+/// The name of an optional property.
 const KEY_VERSION_BYTES: &str = "key_version_bytes";
 
 /// Size statistics for a set of rows. The archived layout is part of the table list's format.

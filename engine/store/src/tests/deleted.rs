@@ -144,8 +144,7 @@ fn page_ends_at_tombstone_limit_with_resume_marker() {
         let are_places: Vec<Vec<_>> =
             all.iter().map(|rows| rows.iter().map(Row::is_place).collect()).collect();
         assert_eq!(are_places, [vec![false, true], vec![true], vec![false]], "reverse: {reverse}");
-        // Clients of earlier releases, which send an even byte limit, do not know resume markers and treat a page
-        // without rows as an error.
+        // A scan with an even byte limit does not accept resume markers.
         let all = pages(&view, even, reverse);
         let is_row = |rows: &Vec<Row>| rows.len() == 1 && !rows[0].is_place();
         assert!(all.len() == 2 && all.iter().all(is_row), "reverse: {reverse}, {all:?}");

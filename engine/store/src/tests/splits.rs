@@ -92,7 +92,7 @@ fn each_split_half_counts_sends_and_keeps_only_its_own_rows() {
     let mut results = floe_shard::Results::default();
     results.note(
         floe_shard::Stamp { handle: 1, number: 2, lowest_open: 2 },
-        &floe_shard::Answer::Written { version: 3 },
+        &floe_shard::ShardResponse::Written { version: 3 },
     );
     let of_child = saved(child.flush_with(&heads[1], results.encode()).unwrap());
     let of_parent = saved(parent.flush_with(&heads[0], results.encode()).unwrap());

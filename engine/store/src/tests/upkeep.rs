@@ -92,7 +92,7 @@ fn write_pressure_grows_with_run_count_and_clears_after_compaction() {
         store.write_pressure()
     }));
     assert!(pressures[6] == 0 && pressures[RUNS_MAX - 1] > 240, "{pressures:?}");
-    assert!(pressures.windows(2).all(|pair| pair[1] - pair[0] < 32), "{pressures:?}");
+    assert!(pressures.array_windows().all(|[a, b]| b - a < 32), "{pressures:?}");
     assert!(store.compact_now() && store.write_pressure() == 0);
 }
 

@@ -49,7 +49,7 @@ impl UnflushedSource {
         let memtable = memtable.sorted();
         let mut head = [hash, deleted.len() as u64].map(u64::to_le_bytes).concat();
         for (low, high) in deleted {
-            let high = high.map(|high| high.to_bytes()).unwrap_or_default();
+            let high = high.map_or_default(|high| high.to_bytes());
             expect_written(write_row(&mut head, &low.to_bytes(), DELETED, &high));
         }
         let mut sum = Xxh3Default::new();

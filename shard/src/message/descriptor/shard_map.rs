@@ -333,7 +333,7 @@ mod tests {
         for (count, second) in cases {
             let shards = pre_split(&nodes(), count, 1);
             assert_eq!(shards[1].range.start, second);
-            assert!(shards.windows(2).all(|pair| pair[0].range.start < pair[1].range.start), "{count}");
+            assert!(shards.array_windows().all(|[a, b]| a.range.start < b.range.start), "{count}");
         }
     }
 
@@ -408,7 +408,7 @@ mod tests {
             assert!(clone.iter().eq(&before));
             let all = Vec::from_iter(map.iter());
             assert_eq!((map.len(), map.has_gaps()), (all.len(), step < COUNT));
-            assert!(all.windows(2).all(|pair| pair[0].range.end == pair[1].range.start));
+            assert!(all.array_windows().all(|[a, b]| a.range.end == b.range.start));
             for at in 0..COUNT {
                 let key = bound(at);
                 let id = ShardId(at + 1);

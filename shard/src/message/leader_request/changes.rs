@@ -1,5 +1,5 @@
 //! The requests that watches and expiry send to a shard's leader, and their responses. The archived layouts are
-//! part of protocol 7, except `Sweep` and `Swept`, which are part of protocol 8.
+//! part of the protocol.
 
 // The rkyv derive generates types for the fields of variants, but does not copy their documentation.
 #![allow(missing_docs)]
@@ -89,8 +89,7 @@ pub enum ChangesFound {
     },
 }
 
-// Release 0.4 reads this type inside a larger archive, so its size must not change: no variant may be larger than
-// `Page`.
+// This type is inside a larger archive, so its size is part of the protocol: no variant may be larger than `Page`.
 const _: () = assert!(size_of::<ArchivedChangesFound>() == 8 + size_of::<<Page as Archive>::Archived>());
 
 impl ChangesFound {

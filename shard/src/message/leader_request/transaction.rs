@@ -36,11 +36,10 @@ pub struct Reads {
     pub is_keys_only: bool,
     /// Marks the first request of a retried attempt, which the metrics count.
     pub begins_retry: bool,
-    /// A key may be read from a committed part that is not written yet. Such a row has version 0. Release 0.4 has
-    /// zeroed padding in place of this flag, so it neither sets nor reads it.
+    /// A key may be read from a committed part that is not written yet. Such a row has version 0.
     pub accepts_decided: bool,
     /// A node may serve the keys from a published view if their rows are old. It then takes no lock, and the pages have
-    /// [`Token::NONE`]. Release 0.5 has zeroed padding in place of this flag, so it neither reads nor forwards it.
+    /// [`Token::NONE`].
     pub accepts_unlocked: bool,
 }
 

@@ -24,8 +24,7 @@ pub enum OwnershipEntry {
     Hold(u64),
     /// Resumes serving, with the range that the recovery has assigned.
     Release(Release),
-    /// Makes later versions exceed this one, for a restore or for a frozen shard that is recovered. On a serving shard
-    /// it needs cluster version 0.4, because release 0.3.0 would skip the entry.
+    /// Makes later versions exceed this one, for a restore or for a frozen shard that is recovered.
     RaiseVersions(u64),
 }
 

@@ -48,8 +48,8 @@ impl OwnershipEntry {
                 }
             }
             Self::Release(release) if !is_serving => release.apply(at, replica, splits),
-            // Release 0.4 ignores this on a frozen shard. Replicas may disagree about that, because a frozen shard
-            // assigns no versions: its offset only travels in the `Absorb` entry, or is replaced by a `Release`.
+            // A frozen shard assigns no versions: its offset only travels in the `Absorb` entry, or is replaced by a
+            // `Release`.
             Self::RaiseVersions(floor) if replica.system.ownership.service != Service::Held => {
                 replica.system.ownership.raise_versions(at.index, floor);
             }

@@ -8,7 +8,7 @@
 use super::MultiRaft;
 use crate::message::activity::ActivityKind;
 use crate::message::ids::{CoreAddr, ShardId};
-use crate::message::peer::{Beat, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
+use crate::message::peer::{Beat, GroupBeat, GroupBeatResponse, PeerBatch, PeerMessage};
 use crate::multi_raft::leadership::support::{Release, SupportMessage};
 use crate::state::output::Event;
 use crate::state::output::{Fault, RejectedMessage};
@@ -25,7 +25,8 @@ impl MultiRaft {
         }
 
         let responses = batch.beat_reply.as_ref().map_or(&[][..], |response| &response.groups);
-        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in responses.iter().enumerate()
+        for (at, &GroupBeatResponse { shard, from, to, term, read_round, stamp }) in
+            responses.iter().enumerate()
         {
             self.table.prefetch(at == 0, false, |ahead| Some(responses.get(at + ahead)?.shard));
             let body = Body::HeartbeatReply { read_round, stamp };

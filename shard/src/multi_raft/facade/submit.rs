@@ -13,7 +13,9 @@ use crate::message::descriptor::Descriptor;
 use crate::message::ids::{NodeId, Route, ShardId};
 use crate::message::leader_request::LeaderRequest;
 use crate::message::ownership::MergeRequest;
-use crate::message::request::{Answer, BusyReason, Consistency, MemberChange, Query, Rejection, RequestId};
+use crate::message::request::{
+    BusyReason, Consistency, MemberChange, Query, Rejection, RequestId, ShardResponse,
+};
 use crate::multi_raft::split::SampledRequest;
 use crate::replica::{ADMIN_VERSION, Lifecycle, RequestedChange};
 use crate::state::outbox::{DeferredRead, Waiter};
@@ -47,7 +49,7 @@ impl MultiRaft {
         id: RequestId,
         shard: ShardId,
         command: Bytes,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let slot = self.begin_request(now, shard, SampledRequest::Command(&command))?;
         // Any replica may answer a retry of an exactly-once write from its session table. A recorded result stays
         // valid, whoever leads the shard and wherever the keys have moved.
@@ -57,7 +59,7 @@ impl MultiRaft {
         {
             return Err(recorded);
         }
-        self.propose_write(slot, id, command, stamp).map_err(Answer::Rejected)?;
+        self.propose_write(slot, id, command, stamp).map_err(ShardResponse::Rejected)?;
         self.outbox.callers.opened();
         self.table.touch_raft(slot);
         Ok(())
@@ -71,7 +73,7 @@ impl MultiRaft {
         Route { shard, range_epoch }: Route,
         query: Query,
         consistency: Consistency,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
         let slot = self.begin_request(now, shard, SampledRequest::Read(key))?;
         let kind = ReadKind::Query(query);
@@ -89,7 +91,7 @@ impl MultiRaft {
         key: Bytes,
         payload: Bytes,
         consistency: Consistency,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let slot = self.begin_request(now, shard, SampledRequest::Read(&key))?;
         let kind = ReadKind::Custom { key, payload };
         self.begin_read(slot, PendingRead { id, kind, range_epoch, consistency })?;
@@ -104,7 +106,7 @@ impl MultiRaft {
         id: RequestId,
         shard: ShardId,
         to: NodeId,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let slot = self.begin_request(now, shard, SampledRequest::NoKey)?;
         let now = self.table.now();
         self.table[slot].request_leadership_transfer(now, id, to)?;
@@ -121,11 +123,11 @@ impl MultiRaft {
         shard: ShardId,
         changes: Vec<MemberChange>,
         force: bool,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let slot = self.begin_request(now, shard, SampledRequest::NoKey)?;
         let wait_until = self.table.now().saturating_add(self.table.config().raft.election_timeout_max_ns);
         let requested = RequestedChange { id: Some(id), changes, force, wait_until };
-        self.placement.request_change(slot, requested, &mut self.table).map_err(Answer::Rejected)?;
+        self.placement.request_change(slot, requested, &mut self.table).map_err(ShardResponse::Rejected)?;
         self.open_request(slot);
         Ok(())
     }
@@ -139,13 +141,13 @@ impl MultiRaft {
         now: Nanos,
         shard: ShardId,
         touched: SampledRequest<'_>,
-    ) -> Result<usize, Answer> {
+    ) -> Result<usize, ShardResponse> {
         self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
         let replica = &self.table[slot];
         if matches!(touched, SampledRequest::Read(_)) && (!replica.has_state() || replica.defers_to_others())
         {
-            return Err(Answer::Rejected(Rejection::AskAnother { shard }));
+            return Err(ShardResponse::Rejected(Rejection::AskAnother { shard }));
         }
         self.splits.finder.maybe_sample(replica, touched);
         Ok(slot)
@@ -170,7 +172,7 @@ impl MultiRaft {
         id: RequestId,
         Route { shard, range_epoch }: Route,
         request: impl Into<Arc<LeaderRequest>>,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let request = request.into();
         let now = self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
@@ -180,12 +182,12 @@ impl MultiRaft {
         match (&*request, self.admission.refused_for) {
             // An overloaded left shard rejects the question, so that its neighbour does not freeze in vain.
             (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => {
-                return Err(Answer::Rejected(Rejection::Busy(reason)));
+                return Err(ShardResponse::Rejected(Rejection::Busy(reason)));
             }
             (LeaderRequest::Merge(_), _) => {}
-            _ => replica.check_supports_transactions().map_err(Answer::Rejected)?,
+            _ => replica.check_supports_transactions().map_err(ShardResponse::Rejected)?,
         }
-        replica.check_leads().map_err(Answer::Rejected)?;
+        replica.check_leads().map_err(ShardResponse::Rejected)?;
 
         let command = if let LeaderRequest::Propose(_, command) = &*request { Some(command) } else { None };
         if let Some(ticket) = request.ticket() {
@@ -217,19 +219,19 @@ impl MultiRaft {
 
     /// Returns the slot of the replica that should serve a request, or the reason why it cannot.
     #[inline]
-    fn slot_for_request(&mut self, shard: ShardId) -> Result<usize, Answer> {
-        let no_such_shard = || Answer::Rejected(Rejection::NoSuchShard { shard });
+    fn slot_for_request(&mut self, shard: ShardId) -> Result<usize, ShardResponse> {
+        let no_such_shard = || ShardResponse::Rejected(Rejection::NoSuchShard { shard });
         let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
         match self.table[slot].lifecycle {
             Lifecycle::Running if self.table[slot].is_lost() => {
-                return Err(Answer::Rejected(self.table[slot].impairment_rejection()));
+                return Err(ShardResponse::Rejected(self.table[slot].impairment_rejection()));
             }
             Lifecycle::Running => {}
             Lifecycle::Leaving => return Err(no_such_shard()),
-            Lifecycle::Booting => return Err(Answer::Rejected(Rejection::NotLeader { leader: None })),
+            Lifecycle::Booting => return Err(ShardResponse::Rejected(Rejection::NotLeader { leader: None })),
             Lifecycle::Broken => {
                 let reason = self.table[slot].work.broken_reason.clone();
-                return Err(Answer::Rejected(Rejection::Unavailable { reason }));
+                return Err(ShardResponse::Rejected(Rejection::Unavailable { reason }));
             }
         }
 
@@ -281,14 +283,14 @@ impl MultiRaft {
 
     /// Serves a read immediately if a lease or its staleness bound allows that, and otherwise queues it for the
     /// next ReadIndex round.
-    fn begin_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
+    fn begin_read(&mut self, slot: usize, read: PendingRead) -> Result<(), ShardResponse> {
         let now = self.table.now();
         let replica = &self.table[slot];
         let is_leased = replica.raft.lease().is_some_and(|lease| now < lease.until);
         if is_leased || read.consistency.allows(replica.age_ns(now)) {
             // The turn publishes a view, so that the next reader does not need to go through the core.
             self.table.enqueue(slot);
-            self.table[slot].check_read(&read).map_err(Answer::Rejected)?;
+            self.table[slot].check_read(&read).map_err(ShardResponse::Rejected)?;
             return self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err);
         }
 
@@ -297,11 +299,11 @@ impl MultiRaft {
             Consistency::LinearizableLocal | Consistency::Stale { .. } => replica.raft.leader().is_some(),
         };
         if !may_request_index {
-            return Err(Answer::Rejected(replica.read_rejection(read.consistency, now)));
+            return Err(ShardResponse::Rejected(replica.read_rejection(read.consistency, now)));
         }
 
-        replica.check_read(&read).map_err(Answer::Rejected)?;
-        self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Rejected)?;
+        replica.check_read(&read).map_err(ShardResponse::Rejected)?;
+        self.leadership.apply_stalls.check(slot, &self.table).map_err(ShardResponse::Rejected)?;
         self.table[slot].work.reads.push(read);
         Ok(())
     }
@@ -320,7 +322,7 @@ impl MultiRaft {
                     self.table.enqueue(slot);
                     self.table[slot].serve(now, read, &mut self.outbox)
                 }
-                _ => Some(Answer::Rejected(Rejection::NotLeader { leader: None })),
+                _ => Some(ShardResponse::Rejected(Rejection::NotLeader { leader: None })),
             };
             if let Some(answer) = answer {
                 self.outbox.answer(id, answer);
@@ -345,16 +347,17 @@ impl MultiRaft {
         now: Nanos,
         id: RequestId,
         descriptor: Descriptor,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), ShardResponse> {
         let now = self.advance_clock(now);
         let shard = descriptor.shard;
-        let slot = self.table.running(shard).ok_or(Answer::Rejected(Rejection::NoSuchShard { shard }))?;
+        let slot =
+            self.table.running(shard).ok_or(ShardResponse::Rejected(Rejection::NoSuchShard { shard }))?;
         let replica = &mut self.table[slot];
         if !descriptor.may_replace(&replica.descriptor) {
-            return Err(Answer::Rejected(replica.descriptor.wrong_epoch()));
+            return Err(ShardResponse::Rejected(replica.descriptor.wrong_epoch()));
         }
         let data = descriptor.encode();
-        replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Rejected)?;
+        replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(ShardResponse::Rejected)?;
         self.open_request(slot);
         Ok(())
     }

@@ -8,7 +8,7 @@ use super::Leadership;
 use super::support::SupportMessage;
 use crate::message::config::ShardConfig;
 use crate::message::ids::{CoreAddr, Epoch, ShardId};
-use crate::message::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerMessage};
+use crate::message::peer::{Beat, BeatResponse, GroupBeat, GroupBeatResponse, PeerMessage};
 use crate::message::status::Stats;
 use crate::replica::table::ReplicaTable;
 use crate::state::outbox::TurnOutbox;
@@ -20,7 +20,7 @@ use floe_raft::{Body, Message, Nanos};
 /// A core that has no replicas and only slow links sleeps this much longer than a heartbeat interval.
 const EMPTY_CORE_SLEEP_NS: Nanos = 100_000_000;
 
-/// Sends one Raft message. Heartbeats and their responses are coalesced into one [`Beat`] or `BeatReply` per peer
+/// Sends one Raft message. Heartbeats and their responses are coalesced into one [`Beat`] or `BeatResponse` per peer
 /// in `out`.
 pub(crate) fn send_raft_message(
     peer: CoreAddr,
@@ -40,8 +40,8 @@ pub(crate) fn send_raft_message(
         Body::HeartbeatReply { read_round, stamp } => {
             let batch = out.heartbeats.entry(peer).or_default();
             let response =
-                batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
-            response.groups.push(GroupBeatReply { shard, from, to, term, read_round, stamp });
+                batch.beat_reply.get_or_insert_with(|| BeatResponse { boot_epoch, groups: Vec::new() });
+            response.groups.push(GroupBeatResponse { shard, from, to, term, read_round, stamp });
         }
         _ => sink.send(peer, PeerMessage::Raft { shard, epoch, message }),
     }

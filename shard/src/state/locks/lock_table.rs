@@ -418,7 +418,7 @@ impl LockTable {
             .fold(self.bytes as u64, |hash, (boot_epoch, counter)| mix(mix(hash ^ boot_epoch) ^ counter))
     }
 
-    /// Whether the table has staged parts, and therefore the encoding that release 0.4 cannot read.
+    /// Whether the table has staged parts, and therefore a fourth list in its encoding.
     pub(crate) fn has_staged(&self) -> bool {
         !self.staged.is_empty()
     }

@@ -1,7 +1,7 @@
 //! Accounting for requests that have not been answered yet.
 
 use crate::message::config::MemoryLimits;
-use crate::message::request::{Answer, BusyReason, Rejection, RequestId};
+use crate::message::request::{BusyReason, Rejection, RequestId, ShardResponse};
 use std::collections::BTreeSet;
 
 /// Counts the open requests, and drops the answers that nobody waits for any longer.
@@ -54,7 +54,12 @@ impl Callers {
         }
     }
 
-    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer, answers: &mut Vec<(RequestId, Answer)>) {
+    pub(crate) fn answer(
+        &mut self,
+        id: RequestId,
+        answer: ShardResponse,
+        answers: &mut Vec<(RequestId, ShardResponse)>,
+    ) {
         if self.wants(id) {
             answers.push((id, answer));
         }

@@ -8,7 +8,7 @@ use floe_raft::{Index, if_planted};
 
 use crate::message::cursor::Cursor;
 use crate::message::query::Versioned;
-use crate::message::request::{Answer, REPLY_BYTES_MAX};
+use crate::message::request::{REPLY_BYTES_MAX, ShardResponse};
 
 // The kinds of a `StoredResult`, which are part of the encoding.
 const WRITTEN: u8 = 0;
@@ -82,15 +82,15 @@ pub(super) struct StoredResult {
 
 impl StoredResult {
     /// Returns `None` for a rejection, which is not stored. A table that does not expire keeps even an oversized
-    /// reply, because older releases do.
-    pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
+    /// response, because all replicas must reach the same table, whichever build applied the entry.
+    pub(super) fn of(number: u64, answer: &ShardResponse, expires: bool) -> Option<Self> {
         let (kind, detail, reply): (_, _, &[u8]) = match answer {
-            Answer::Written { version } => (WRITTEN, *version, &[]),
-            Answer::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => {
+            ShardResponse::Written { version } => (WRITTEN, *version, &[]),
+            ShardResponse::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => {
                 (WRITTEN, reply.version, &[])
             }
-            Answer::Value(Some(Versioned { version, value })) => (WRITTEN_WITH_REPLY, *version, value),
-            Answer::ConditionFailed { condition } => (CONDITION_FAILED, u64::from(*condition), &[]),
+            ShardResponse::Value(Some(Versioned { version, value })) => (WRITTEN_WITH_REPLY, *version, value),
+            ShardResponse::ConditionFailed { condition } => (CONDITION_FAILED, u64::from(*condition), &[]),
             _ => {
                 return None;
             }
@@ -98,15 +98,15 @@ impl StoredResult {
         Some(Self { number, kind, detail, reply: reply.into() })
     }
 
-    fn answer(&self) -> Answer {
+    fn answer(&self) -> ShardResponse {
         match self.kind {
-            WRITTEN => Answer::Written { version: self.detail },
+            WRITTEN => ShardResponse::Written { version: self.detail },
             WRITTEN_WITH_REPLY => {
-                if_planted!(Bug::SumNotRepeated => return Answer::Written { version: self.detail });
+                if_planted!(Bug::SumNotRepeated => return ShardResponse::Written { version: self.detail });
                 let value = Bytes::copy_from_slice(&self.reply);
-                Answer::Value(Some(Versioned { version: self.detail, value })).without_long_reply()
+                ShardResponse::Value(Some(Versioned { version: self.detail, value })).without_long_reply()
             }
-            _ => Answer::ConditionFailed { condition: self.detail as u32 },
+            _ => ShardResponse::ConditionFailed { condition: self.detail as u32 },
         }
     }
 }
@@ -135,7 +135,7 @@ impl Session {
         self.results.binary_search_by_key(&number, |stored| stored.number)
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<Answer> {
+    pub(super) fn get(&self, number: u64) -> Option<ShardResponse> {
         self.find(number).ok().map(|at| self.results[at].answer())
     }
 

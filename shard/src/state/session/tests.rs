@@ -3,7 +3,7 @@ use crate::message::query::Versioned;
 use crate::state::system_state::Results;
 use floe_checker::random::Random;
 
-const WRITTEN: Answer = Answer::Written { version: 7 };
+const WRITTEN: ShardResponse = ShardResponse::Written { version: 7 };
 
 fn stamp(handle: u128, number: u64, lowest_open: u64) -> Stamp {
     Stamp { handle, number, lowest_open }
@@ -60,7 +60,10 @@ fn rejected_write_still_drops_acknowledged_results() {
     let before = table.memory_bytes();
     assert!(!write(&mut table, 4, stamp(1, rejected, 20)));
     assert_eq!(table.memory_bytes(), before - 10 * 80);
-    assert_eq!(table.recall(stamp(1, 19, 1)), Some(Answer::Rejected(Rejection::Forgotten { horizon: 19 })));
+    assert_eq!(
+        table.recall(stamp(1, 19, 1)),
+        Some(ShardResponse::Rejected(Rejection::Forgotten { horizon: 19 }))
+    );
 }
 
 #[test]
@@ -126,12 +129,13 @@ fn first_expiry_keeps_existing_results_and_horizon() {
 fn write_with_oversized_reply_is_not_executed_again() {
     let mut table = bounded(1 << 20);
     let mut unexpiring = Results::default();
-    let reply = Answer::Value(Some(Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() }));
+    let reply =
+        ShardResponse::Value(Some(Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() }));
     table.note_at(2, stamp(1, 5, 5), &reply);
     unexpiring.note_at(2, stamp(1, 5, 5), &reply);
     assert!(table.memory_bytes() < 1000 && !write(&mut table, 3, stamp(1, 5, 5)));
     for table in [table, unexpiring] {
-        assert_eq!(table.recall(stamp(1, 5, 5)), Some(Answer::Written { version: 2 }));
+        assert_eq!(table.recall(stamp(1, 5, 5)), Some(ShardResponse::Written { version: 2 }));
     }
 }
 

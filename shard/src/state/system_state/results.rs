@@ -17,7 +17,7 @@ use super::SystemState;
 use crate::message::command::Stamp;
 use crate::message::cursor::Cursor;
 use crate::message::ownership::{Ownership, Service};
-use crate::message::request::Answer;
+use crate::message::request::ShardResponse;
 use crate::state::locks::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 use crate::state::session::{Expiry, HEAD_BYTES, SESSIONS_BYTES_MAX, SessionTable};
 use bytes::{BufMut, Bytes};
@@ -48,13 +48,13 @@ impl Part for Results {
 
 impl Results {
     /// The stored result of an earlier attempt of the write.
-    pub fn get(&self, stamp: Stamp) -> Option<Answer> {
+    pub fn get(&self, stamp: Stamp) -> Option<ShardResponse> {
         self.0.sessions.get(stamp)
     }
 
     /// Returns the answer for a write that must not be applied, because an earlier attempt was applied or may have
     /// been.
-    pub fn recall(&self, stamp: Stamp) -> Option<Answer> {
+    pub fn recall(&self, stamp: Stamp) -> Option<ShardResponse> {
         self.0.sessions.recall(stamp)
     }
 
@@ -68,13 +68,13 @@ impl Results {
 
     /// Like [`Results::note_at`], for a table whose sessions do not expire. In any other table, the session would
     /// end with the next [`Expiry`].
-    pub fn note(&mut self, stamp: Stamp, answer: &Answer) {
+    pub fn note(&mut self, stamp: Stamp, answer: &ShardResponse) {
         self.0.sessions.record(0, stamp, answer);
     }
 
     /// Stores the answer to the write at `index`, which must have been [admitted](Results::admit). A rejection is not
     /// stored, because a retry may succeed.
-    pub fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
+    pub fn note_at(&mut self, index: Index, stamp: Stamp, answer: &ShardResponse) {
         self.0.sessions.record(index, stamp, answer);
     }
 

@@ -8,7 +8,7 @@
 //! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
 //!
 //! Each step ends in a [`StepResult`]. Only [`StepResult::into_outcome`] knows how those are expressed in the released
-//! `Answer`, which has no variants for the commit protocol.
+//! `ShardResponse`, which has no variants for the commit protocol.
 //!
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
@@ -26,7 +26,7 @@ use crate::message::command::transaction::{
 use crate::message::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::message::descriptor::KeyRange;
 use crate::message::leader_request::{RecoveryKind, TransactionRecovery};
-use crate::message::request::{Answer, BusyReason, Rejection};
+use crate::message::request::{BusyReason, Rejection, ShardResponse};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::locks::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use crate::state::output::Event;
@@ -98,13 +98,13 @@ enum StepResult {
 const TABLE_FULL: StepResult = StepResult::Rejected(Rejection::Busy(BusyReason::LogMemory));
 
 impl StepResult {
-    /// Converts to the form from which the replica builds the released [`Answer`]. Coordinators of all releases
+    /// Converts to the form from which the replica builds the released [`ShardResponse`]. Coordinators of all releases
     /// interpret these answers, so they must not change.
     fn into_outcome(self, version: u64) -> ApplyOutcome {
         match self {
             Self::Applied => ApplyOutcome::Command(CommandResult::Written),
             // A finished answer bypasses the session table, which must not report a write before it has committed.
-            Self::Staged => ApplyOutcome::Answered(Box::new(Answer::Written { version })),
+            Self::Staged => ApplyOutcome::Answered(Box::new(ShardResponse::Written { version })),
             // A cleanup has no conditions, so this cannot be mistaken for a real failed condition.
             Self::Undecided => ApplyOutcome::Command(CommandResult::ConditionFailed(0)),
             Self::ConditionFailed(condition) => {
@@ -112,7 +112,7 @@ impl StepResult {
             }
             Self::OutOfRange => ApplyOutcome::Command(CommandResult::OutOfRange),
             Self::Blocked => ApplyOutcome::Locked,
-            Self::Rejected(rejection) => ApplyOutcome::Answered(Box::new(Answer::Rejected(rejection))),
+            Self::Rejected(rejection) => ApplyOutcome::Answered(Box::new(ShardResponse::Rejected(rejection))),
             Self::NeedsRows(job) => ApplyOutcome::NeedsRows(job),
         }
     }
@@ -342,7 +342,7 @@ impl Applier<'_, '_> {
     fn record_staged_commit(&mut self, id: TransactionId, StagedInfo { record, stamp }: StagedInfo) {
         // The result is stored even if the session table is full, because the write can no longer be rejected.
         if let Some((handle, number, lowest_open)) = stamp {
-            let written = Answer::Written { version: self.entry.at.index };
+            let written = ShardResponse::Written { version: self.entry.at.index };
             let index = self.cx.applied.index + 1;
             self.cx.system.sessions.record(index, Stamp { handle, number, lowest_open }, &written);
         }

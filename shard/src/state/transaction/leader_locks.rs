@@ -43,7 +43,7 @@ use crate::message::command::transaction::{
     Span, Token, TransactionId,
 };
 use crate::message::leader_request::{Claim, LeaderResponse, Ticket};
-use crate::message::request::{Answer, BusyReason, Rejection, RequestId};
+use crate::message::request::{BusyReason, Rejection, RequestId, ShardResponse};
 use crate::state::context::ReplicaContext;
 use crate::state::outbox::TurnOutbox;
 use bytes::Bytes;
@@ -166,7 +166,7 @@ impl LeaderLocks {
     fn reject_as_busy(&mut self, id: RequestId, outbox: &mut TurnOutbox) {
         self.waiting.take(id);
         outbox.callers.unblock(0);
-        outbox.answer(id, Answer::Rejected(Rejection::Busy(BusyReason::Requests)));
+        outbox.answer(id, ShardResponse::Rejected(Rejection::Busy(BusyReason::Requests)));
     }
 
     /// Defers a cleanup, and acts on the outcomes that it reports.

@@ -15,7 +15,7 @@ use crate::message::command::transaction::{Access, SmallBytes, Span, Token, Tran
 use crate::message::descriptor::KeyRange;
 use crate::message::leader_request::{LeaderResponse, Page, Pages, READ_KEYS_MAX, Reads};
 use crate::message::query::{Query, Row, Versioned};
-use crate::message::request::{Answer, Rejection};
+use crate::message::request::{Rejection, ShardResponse};
 use crate::state::context::ReplicaContext;
 use crate::state::outbox::{PageInFlight, Requester, TurnOutbox, Waiter};
 
@@ -301,7 +301,8 @@ impl PageInFlight {
     /// valid when the view was taken.
     pub(crate) fn finish(self, annotated: Option<Pages>, failure: Option<String>, outbox: &mut TurnOutbox) {
         if let Some(reason) = failure {
-            return outbox.answer(self.requester.id, Answer::Rejected(Rejection::Unavailable { reason }));
+            return outbox
+                .answer(self.requester.id, ShardResponse::Rejected(Rejection::Unavailable { reason }));
         }
         let pages = annotated
             .unwrap_or_else(|| Pages::without_age(self.pages.get().expect("the job has succeeded").clone()));

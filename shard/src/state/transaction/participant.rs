@@ -25,7 +25,7 @@ use crate::message::command::transaction::{
     Access, Cleanup, Span, Token, TransactionId, batch_deletes, span_of, visit_batch,
 };
 use crate::message::leader_request::{LeaderRequest, LeaderResponse, Pages, Reads, Ticket, WaitPolicy};
-use crate::message::request::{Answer, Consistency, Rejection, RequestId};
+use crate::message::request::{Consistency, Rejection, RequestId, ShardResponse};
 use crate::state::context::{ApplyOutcome, ReplicaContext};
 use crate::state::outbox::{PageInFlight, Requester, TurnOutbox};
 use crate::state::output::Event;
@@ -121,10 +121,10 @@ impl Participant {
     }
 
     /// Called when a command is answered. If it has committed a call with a ticket, releases the call's claims.
-    pub(crate) fn on_answered(&mut self, id: RequestId, answer: &Answer) {
+    pub(crate) fn on_answered(&mut self, id: RequestId, answer: &ShardResponse) {
         if let Some(leader) = &mut self.leader
             && let Some(ClaimPosition::Ticket(ticket)) = leader.claims.commands.remove(&id)
-            && matches!(answer, Answer::Written { .. })
+            && matches!(answer, ShardResponse::Written { .. })
         {
             leader.leave(ticket);
         }
@@ -183,7 +183,7 @@ impl Participant {
 
         let cleanups = leader.decisions.take_deferred().into_iter().map(|(id, _)| id);
         for id in leader.pauses.unanswered().chain(cleanups) {
-            cx.outbox.answer(id, Answer::Rejected(rejection.clone()));
+            cx.outbox.answer(id, ShardResponse::Rejected(rejection.clone()));
         }
         self.reject_waiting(|_| true, &rejection, cx.outbox);
         self.leader = None;
@@ -200,7 +200,7 @@ impl Participant {
         let rejected = Vec::from_iter(leader.waiting.ids().filter(|id| is_rejected(*id)));
         for id in rejected {
             self.withdraw(id, outbox);
-            outbox.answer(id, Answer::Rejected(rejection.clone()));
+            outbox.answer(id, ShardResponse::Rejected(rejection.clone()));
         }
     }
 

@@ -22,7 +22,7 @@ use super::waiting::{Blocker, Waiting};
 use crate::machine::DumpHead;
 use crate::message::command::transaction::{Access, Span, Token};
 use crate::message::leader_request::LeaderResponse;
-use crate::message::request::{Answer, Rejection, RequestId};
+use crate::message::request::{Rejection, RequestId, ShardResponse};
 use crate::state::context::ReplicaContext;
 use crate::state::locks::SpanIndex;
 use crate::state::outbox::TurnOutbox;
@@ -209,7 +209,7 @@ impl Pauses {
         match pause.state {
             PauseState::ViewTaken(resumed) => Some(resumed),
             PauseState::Settling { id, .. } => {
-                outbox.answer(id, Answer::Rejected(LOCKED));
+                outbox.answer(id, ShardResponse::Rejected(LOCKED));
                 None
             }
         }

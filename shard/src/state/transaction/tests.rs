@@ -25,13 +25,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 const SHARD: ShardId = ShardId(1);
 const SECOND: Nanos = 1_000_000_000;
-const LOCKED: Option<Answer> = Some(Answer::Rejected(Rejection::Locked { leader: None }));
+const LOCKED: Option<ShardResponse> = Some(ShardResponse::Rejected(Rejection::Locked { leader: None }));
 
 struct Leader {
     multi: MultiRaft,
     now: Nanos,
     requests: u64,
-    answers: BTreeMap<RequestId, Answer>,
+    answers: BTreeMap<RequestId, ShardResponse>,
     responses: Vec<LeaderResponse>,
     recoveries: Vec<TransactionRecovery>,
     resumed: Vec<PauseView>,
@@ -131,8 +131,8 @@ fn scan(consistency: Consistency) -> Request {
     Request::Read { shard: SHARD, range_epoch: 1, query, consistency }
 }
 
-fn is_written(answer: Option<Answer>) -> bool {
-    matches!(answer, Some(Answer::Written { .. }))
+fn is_written(answer: Option<ShardResponse>) -> bool {
+    matches!(answer, Some(ShardResponse::Written { .. }))
 }
 
 impl Leader {
@@ -191,17 +191,17 @@ impl Leader {
     }
 
     /// Returns `None` while the request is still waiting.
-    fn answer(&mut self, id: RequestId) -> Option<Answer> {
+    fn answer(&mut self, id: RequestId) -> Option<ShardResponse> {
         self.run_for(0);
         self.answers.remove(&id)
     }
 
-    fn call(&mut self, request: Request) -> Option<Answer> {
+    fn call(&mut self, request: Request) -> Option<ShardResponse> {
         let id = self.submit(request);
         self.answer(id)
     }
 
-    fn request_leader(&mut self, request: LeaderRequest) -> Option<Answer> {
+    fn request_leader(&mut self, request: LeaderRequest) -> Option<ShardResponse> {
         let refused = self
             .multi
             .submit_to_leader(self.now, RequestId(0), crate::Route { shard: SHARD, range_epoch: 1 }, request)
@@ -230,7 +230,10 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
     // These writes are proposed right after the prepare, and run into its lock when they are applied.
     let [first, second, third] = ["1", "2", "3"].map(|value| leader.submit(put("a", value)));
     assert_eq!((leader.answer(first), leader.multi.blocked_requests()), (None, 3));
-    assert_eq!(leader.call(put("a", "4")), Some(Answer::Rejected(Rejection::Busy(BusyReason::Requests))));
+    assert_eq!(
+        leader.call(put("a", "4")),
+        Some(ShardResponse::Rejected(Rejection::Busy(BusyReason::Requests)))
+    );
     assert!(is_written(leader.call(put("b", "1"))));
     assert!(leader.multi.withdraw(SHARD, third));
     leader.multi.reject_proposals(Some(BusyReason::DiskFull));
@@ -243,7 +246,7 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
 fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     let mut leader = Leader::new();
     assert!(is_written(leader.call(prepare(1, put_part("a", 1)))));
-    assert_matches!(leader.call(scan(Consistency::ANY_AGE)), Some(Answer::Rows { .. }));
+    assert_matches!(leader.call(scan(Consistency::ANY_AGE)), Some(ShardResponse::Rows { .. }));
     let waiting = leader.submit(scan(Consistency::Linearizable));
     assert_eq!((leader.answer(waiting), leader.call(prepare(2, put_part("b", 1)))), (None, LOCKED));
     leader.run_for(SECOND * 9 / 10);
@@ -254,14 +257,14 @@ fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     leader.abort(1);
     assert_eq!(leader.answer(waiting), None, "the woken scan must wait for the newer lock");
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert_matches!(leader.answer(waiting), Some(Answer::Rejected(Rejection::WrongEpoch { .. })));
+    assert_matches!(leader.answer(waiting), Some(ShardResponse::Rejected(Rejection::WrongEpoch { .. })));
 }
 
 #[test]
 fn abort_watermark_is_per_coordinator_and_never_decreases() {
     let mut leader = Leader::new();
     let primary = SmallBytes::from("p");
-    let aborted = Some(Answer::Rejected(Rejection::Aborted));
+    let aborted = Some(ShardResponse::Rejected(Rejection::Aborted));
     let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, key: primary.clone() });
     let commit = |id| {
         write(
@@ -296,7 +299,7 @@ fn concurrent_prepares_cannot_exceed_lock_table_limit() {
     let [.., second, third] =
         [(1, "a"), (2, "b"), (3, "c")].map(|(at, key)| leader.submit(prepare(at, put_part(key, 3 << 20))));
     assert!(is_written(leader.answer(second)));
-    assert_eq!(leader.answer(third), Some(Answer::Rejected(Rejection::Busy(BusyReason::LogMemory))));
+    assert_eq!(leader.answer(third), Some(ShardResponse::Rejected(Rejection::Busy(BusyReason::LogMemory))));
 }
 
 #[test]

@@ -19,7 +19,7 @@ struct Core {
     shards: Vec<Descriptor>,
     now: Nanos,
     requests: u64,
-    answers: BTreeMap<RequestId, Answer>,
+    answers: BTreeMap<RequestId, ShardResponse>,
     responses: BTreeMap<RequestId, LeaderResponse>,
 }
 
@@ -70,7 +70,7 @@ impl Core {
         self.shards[shard].range.clone().into()
     }
 
-    fn write(&mut self, shard: usize, batch: &WriteBatch) -> Answer {
+    fn write(&mut self, shard: usize, batch: &WriteBatch) -> ShardResponse {
         let id = self.next_id();
         self.multi.submit_write(self.now, id, self.shards[shard].shard, encode(batch, 1).unwrap()).unwrap();
         self.run_for(1000);
@@ -79,7 +79,7 @@ impl Core {
 
     fn commit(&mut self, shard: usize, batch: &WriteBatch) -> u64 {
         match self.write(shard, batch) {
-            Answer::Written { version } => version,
+            ShardResponse::Written { version } => version,
             other => panic!("{other:?}"),
         }
     }
@@ -279,7 +279,7 @@ fn sweep_of_empty_span_is_rejected() {
         core.multi.submit_to_leader(core.now, id, core.shards[0].route(), LeaderRequest::Changes(sweep));
     core.run_for(1000);
     let answer = immediate.err().or(core.answers.remove(&id));
-    assert_matches!(answer, Some(Answer::Rejected(Rejection::BadCommand { .. })));
+    assert_matches!(answer, Some(ShardResponse::Rejected(Rejection::BadCommand { .. })));
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub struct Node {
     pub resets: Vec<ShardId>,
     /// While this is set, saving a snapshot does not complete.
     pub snapshots_stuck: bool,
-    pub answers: BTreeMap<RequestId, Answer>,
+    pub answers: BTreeMap<RequestId, ShardResponse>,
     pub frozen: Vec<ownership::Frozen>,
     pub responses: Vec<LeaderResponse>,
     /// The events that this harness does not handle.

@@ -14,7 +14,7 @@ use crate::checker::Violation;
 use crate::checker::intent::{Intent, Outcome, StoredValue};
 use crate::checker::raft_safety::{CommittedEntry, RaftSafetyChecker, entry_hash};
 use floe_raft::{EntryKind, Index};
-use floe_shard::{Answer, CommandHead, FOUNDED_AT, Results, ShardId, Versioned};
+use floe_shard::{CommandHead, FOUNDED_AT, Results, ShardId, ShardResponse, Versioned};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -283,7 +283,7 @@ impl DurabilityChecker {
                 }
                 let is_written = replayed.execute(index, command, &sent.intent);
                 let value = if is_written && wants_reply { REPLY } else { &[] }.into();
-                let same_size_reply = Answer::Value(Some(Versioned { version: index, value }));
+                let same_size_reply = ShardResponse::Value(Some(Versioned { version: index, value }));
                 if let Some(stamp) = stamp {
                     position.results.note_at(index, stamp, &same_size_reply);
                 }

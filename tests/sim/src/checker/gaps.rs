@@ -62,8 +62,7 @@ impl GapCauses {
         let installs = multi.stats().installs;
         let before = self.cores.remove(&core).filter(|seen| seen.incarnation == incarnation);
         let has_new_snapshots = before.as_ref().is_none_or(|seen| seen.installs != installs);
-        let (mut ranges, mut snapshots) =
-            before.map(|seen| (seen.ranges, seen.snapshots)).unwrap_or_default();
+        let (mut ranges, mut snapshots) = before.map_or_default(|seen| (seen.ranges, seen.snapshots));
         let shards = if has_new_snapshots {
             multi.statuses().map(|status| status.shard).collect()
         } else {

@@ -492,7 +492,7 @@ impl Observation<'_> {
         }
         let index = view.commit;
         let term = (view.term_at)(index).unwrap_or_default();
-        let holders = self.history.entries.get(&(index, term)).map(|entry| entry.holders).unwrap_or_default();
+        let holders = self.history.entries.get(&(index, term)).map_or_default(|entry| entry.holders);
         let holds =
             |id| holders.may_contain(id) || self.history.bases.get(&id).is_some_and(|base| *base >= index);
         let since = old.changes.iter().filter(|at| **at > old.membership.0);

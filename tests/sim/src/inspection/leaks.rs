@@ -67,7 +67,7 @@ impl Cluster {
             })?;
             orphans = self.wait_for_no_leaks()?;
         }
-        if orphans.is_empty() { Ok(()) } else { Err(Violation::new("leak", orphans.join("\n"))) }
+        orphans.is_empty().ok_or_else(|| Violation::new("leak", orphans.join("\n")))
     }
 
     /// Waits for the orphaned files to disappear, and returns those that remain.

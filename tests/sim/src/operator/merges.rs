@@ -16,7 +16,7 @@ use crate::world::clock::MS;
 use crate::world::event::Event;
 use floe_core::placement::MetaRequest;
 use floe_shard::ownership::Service;
-use floe_shard::{Answer, Consistency, Descriptor, Query, RequestId, ShardId};
+use floe_shard::{Consistency, Descriptor, Query, RequestId, ShardId, ShardResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -179,7 +179,7 @@ fn check_rejects_reads(world: &mut World, node: usize, frozen: &Descriptor) -> R
         if multi.raft(shard).is_some()
             && !matches!(
                 multi.submit_read(now, id, route, query.clone(), Consistency::ANY_AGE),
-                Err(Answer::Rejected(_))
+                Err(ShardResponse::Rejected(_))
             )
         {
             is_served.set(true);

@@ -240,7 +240,7 @@ impl Operator {
                 .all(|finding| finding.kind == FindingKind::Unchecked || Some(finding.node) == victim),
             "{findings:?}"
         );
-        if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}").into()) }
+        findings.is_empty().ok_or_else(|| format!("{findings:?}").into())
     }
 
     /// A node that restarted at the end of a backup keeps its checkpoints for an hour. This lets that hour pass.

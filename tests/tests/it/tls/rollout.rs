@@ -6,6 +6,7 @@
 use super::commands::{Shell, blocks_of};
 use crate::fixture::{GUARD, Processes, eventually, holds};
 use floe::Client;
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -53,15 +54,6 @@ impl Load {
     }
 }
 
-/// Stops the load when dropped, even after a panic.
-struct StopOnDrop<'a>(&'a Load);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
 fn running_cluster_migrates_to_tls_without_failed_requests() {
     let mut shell = Shell::new();
@@ -75,7 +67,8 @@ fn running_cluster_migrates_to_tls_without_failed_requests() {
     let client = Mutex::new(Client::connect(&addresses).unwrap());
     let load = Load { client, rounds: 0.into(), failures: Mutex::default(), is_over: false.into() };
     thread::scope(|scope| {
-        let _end = StopOnDrop(&load);
+        // Stop the load even after a panic.
+        let _end = DropGuard::new(&load, |load| load.is_over.store(true, Ordering::Relaxed));
         let load = &load;
         for writer in 0..WRITERS {
             scope.spawn(move || load.run(writer));

@@ -45,7 +45,7 @@ impl Planner<'_> {
             shards: directory.user_shard_count(),
             next_shard: registry.next_shard,
             under_replicated: sweep.under_replicated(),
-            hindrance: hindrance.map(|hindrance| hindrance.to_string()).unwrap_or_default(),
+            hindrance: hindrance.map_or_default(|hindrance| hindrance.to_string()),
             version: registry.cluster_version(),
         };
         (status, plan.moves)

@@ -74,7 +74,7 @@ impl Planner<'_> {
                 .filter(|shard| !self.ordered.contains(shard))
                 .find_map(|shard| Some((Some(shard), self.obstacle(shard)?)))?,
         };
-        let cancel_hint = shard.map(|shard| cancel_hint(shard, true)).unwrap_or_default();
+        let cancel_hint = shard.map_or_default(|shard| cancel_hint(shard, true));
         let text = format!("a requested split; {why}{cancel_hint}");
         Some(WaitingOrder { order: Order::Boundaries, progress: [0; 2], text })
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use floe_os::throttled;
 use floe_raft::{Ack, Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::peer::{Beat, BeatReply, PeerBatch, PeerMessage};
+use floe_shard::peer::{Beat, BeatResponse, PeerBatch, PeerMessage};
 use floe_shard::request::{BusyReason, Consistency, Query, Rejection, Rest, ViewId};
 use floe_shard::{Epoch, ShardId};
 use floe_wal::Gather;
@@ -201,7 +201,7 @@ impl Encoder {
                     WireMessage::Request { id, unused: 0, remaining_ns, request: self.request(op) }
                 }
                 Envelope::Response { id, ref response, .. } => {
-                    WireMessage::Answer { id, answer: self.answer(response) }
+                    WireMessage::ShardResponse { id, answer: self.answer(response) }
                 }
             };
             self.meta.messages.push(row);
@@ -639,9 +639,9 @@ fn wire_beat(beat: &Beat) -> WireBeat {
     }
 }
 
-fn wire_beat_reply(response: &BeatReply) -> WireBeatReply {
+fn wire_beat_reply(response: &BeatResponse) -> WireBeatResponse {
     let rows = &response.groups;
-    WireBeatReply {
+    WireBeatResponse {
         boot_epoch: response.boot_epoch,
         shards: rows.iter().map(|row| row.shard.0).collect(),
         from: rows.iter().map(|row| row.from.get()).collect(),

@@ -1,6 +1,6 @@
 //! Encodes the heartbeats between cores and their responses, with which cores promise each other *support* (store
 //! liveness; see `shard/src/multi_raft/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive. The
-//! archived layouts are part of protocol 6.
+//! archived layouts are part of the protocol.
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;
@@ -19,15 +19,16 @@ struct WireSupport {
 struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
-    /// This and the next field occupy what was padding in protocol 6, whose nodes ignore them and write 0.
     health: u8,
     shares_nothing: bool,
     pause_ns: u32,
     releases: Vec<WireRelease>,
 }
 
-const _: () =
-    assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`health` must move no field");
+const _: () = assert!(
+    std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12,
+    "the layout is part of the protocol"
+);
 
 #[derive(Archive, Serialize, Deserialize)]
 struct WireRelease {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
 use floe_shard::descriptor::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
-use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
+use floe_shard::peer::{Beat, BeatResponse, GroupBeat, GroupBeatResponse, PeerBatch, PeerMessage};
 use floe_shard::request::{
     BusyReason, Consistency, MemberChange, Query, Rejection, Rest, Row, Seat, UnknownReason, Versioned,
     ViewId,
@@ -375,8 +375,8 @@ impl BatchGenerator {
         Beat { boot_epoch: self.number(), groups }
     }
 
-    fn beat_reply(&mut self) -> BeatReply {
-        let group = |this: &mut Self| GroupBeatReply {
+    fn beat_reply(&mut self) -> BeatResponse {
+        let group = |this: &mut Self| GroupBeatResponse {
             shard: this.shard(),
             from: this.id(),
             to: this.id(),
@@ -385,7 +385,7 @@ impl BatchGenerator {
             stamp: this.follower_stamp(),
         };
         let groups = (0..self.below(5)).map(|_| group(self)).collect();
-        BeatReply { boot_epoch: self.number(), groups }
+        BeatResponse { boot_epoch: self.number(), groups }
     }
 
     fn batch(&mut self) -> PeerBatch {

@@ -12,7 +12,7 @@ use rkyv::{Archive, Serialize};
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBatch {
     pub(super) beat: Option<WireBeat>,
-    pub(super) beat_reply: Option<WireBeatReply>,
+    pub(super) beat_reply: Option<WireBeatResponse>,
     pub(super) messages: Vec<WireMessage>,
     /// The lengths of all payloads, in order.
     pub(super) lens: Vec<u32>,
@@ -71,7 +71,7 @@ pub(super) type WireRetired = [Vec<u64>; 6];
 
 /// The responses to Raft heartbeats, with one column per field.
 #[derive(Archive, Serialize, Default)]
-pub(super) struct WireBeatReply {
+pub(super) struct WireBeatResponse {
     pub(super) boot_epoch: u64,
     pub(super) shards: Vec<u64>,
     pub(super) from: Vec<u64>,
@@ -118,7 +118,7 @@ pub(super) enum WireMessage {
     SnapshotChunk { route: WireRoute, generation: u64, offset: u64 },
     // `unused` is 0, and receivers ignore it.
     Request { id: u64, unused: u64, remaining_ns: u64, request: WireRequest },
-    Answer { id: u64, answer: WireResponse },
+    ShardResponse { id: u64, answer: WireResponse },
     Placement { route: WireRoute, descriptor: WireDescriptor },
     ShortRows(Vec<ShortRow>),
     ShortRequests(Vec<ShortRequest>),

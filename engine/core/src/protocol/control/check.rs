@@ -1,5 +1,5 @@
 //! The messages of a consistency check, in which all replicas of a shard compute a checksum of their rows at the
-//! same log entry. `client/check.rs` shows the sequence. The archived layouts are part of protocol 7.
+//! same log entry. `client/check.rs` shows the sequence. The archived layouts are part of the protocol.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The lookups with which a client learns about members, ranges, leaders and a node's status, from protocol 6 on.
+//! The lookups with which a client learns about members, ranges, leaders and a node's status.
 //! Responses are paged, so no message grows with the number of shards.
 //!
 //! | lookup | response | when a client sends it |
@@ -98,9 +98,8 @@ impl Page {
 /// The key range that a list of adjacent shards covers. Returns `None` if the list is empty or the shards are not
 /// adjacent.
 pub fn span_of(shards: &[Descriptor]) -> Option<KeyRange> {
-    let are_adjacent =
-        |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;
+    let are_adjacent = |[a, b]: &[Descriptor; 2]| !a.range.end.is_empty() && a.range.end == b.range.start;
     let start = shards.first()?.range.start.clone();
     let end = shards.last()?.range.end.clone();
-    shards.windows(2).all(are_adjacent).then_some(KeyRange { start, end })
+    shards.array_windows().all(are_adjacent).then_some(KeyRange { start, end })
 }

@@ -1,5 +1,5 @@
 //! The counters and load that a node reports to `floe status` and `floe-bench`. The archived layouts are part of
-//! protocol 7.
+//! the protocol.
 
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};

@@ -71,7 +71,7 @@ impl Transaction {
             TransactionKind::ReadWrite | TransactionKind::ReadOnly => return Ok(()),
         };
         let mut state = self.shared.state.lock();
-        if state.has_ended { Ok(()) } else { Err(state.fail(WriteError::Refused(reason.into()).into())) }
+        state.has_ended.ok_or_else(|| state.fail(WriteError::Refused(reason.into()).into()))
     }
 
     /// Commits or aborts. The claims are released unless the attempt is going to be retried.

@@ -81,8 +81,8 @@ fn with_gaps_closed(ranges: &[KeyRange], count_max: usize, map: &ShardMap) -> Ve
     if ranges.len() <= count_max {
         return ranges.to_vec();
     }
-    let gap_between = |pair: &[KeyRange]| KeyRange { start: pair[0].end.clone(), end: pair[1].start.clone() };
-    let mut gaps = Vec::from_iter(ranges.windows(2).map(gap_between));
+    let gap_between = |[a, b]: &[KeyRange; 2]| KeyRange { start: a.end.clone(), end: b.start.clone() };
+    let mut gaps = Vec::from_iter(ranges.array_windows().map(gap_between));
     gaps.sort_by_cached_key(|gap| map.covering(gap).count());
     gaps.truncate(ranges.len() - count_max);
     merged([ranges, &gaps].concat())

@@ -190,9 +190,7 @@ impl ReadValidator {
     /// Returns a lock that is known to be gone. A leader keeps one lock per reader, so two different tokens from one
     /// shard mean that the older lock was dropped.
     pub(super) fn broken_lock(&self) -> Option<LockId> {
-        self.locks.windows(2).find_map(|pair| {
-            let (older @ (route, _), _) = pair[0];
-            let ((next_route, _), _) = pair[1];
+        self.locks.array_windows().find_map(|&[(older @ (route, _), _), ((next_route, _), _)]| {
             (route == next_route).then_some(older)
         })
     }

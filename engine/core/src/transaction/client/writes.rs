@@ -30,7 +30,7 @@ pub struct TransactionUsage {
     /// If the transaction appends, only the shard of its appends may exceed the limit. This is then the largest share
     /// of any other shard, and the upper bound is all bytes.
     pub locked_part_bytes: LimitUsage,
-    /// The number of deleted ranges. Below cluster version 0.5, a commit accepts only 256.
+    /// The number of deleted ranges.
     pub range_deletes: LimitUsage,
     /// The number of keys with an addition, plus the number of mutations and appends.
     pub additions: LimitUsage,
@@ -71,8 +71,7 @@ impl Transaction {
     /// Deletes every key from `start` (inclusive) to `end` (exclusive), however many there are.
     ///
     /// `end` must not be empty. If `start` is not below `end`, the call does nothing. A transaction may delete up
-    /// to 4,096 ranges, or 256 below cluster version 0.5. A range within one that it has already deleted does not
-    /// count.
+    /// to 4,096 ranges. A range within one that it has already deleted does not count.
     pub fn delete_range<S, E>(&self, start: impl Data<S>, end: impl Data<E>) {
         self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
     }
@@ -91,7 +90,7 @@ impl Transaction {
     /// Applies a [`Mutation`] to a key's value. Like an addition, it does not read the key, and causes no conflict.
     /// Later reads of the transaction see its result.
     ///
-    /// It needs cluster version 0.5. A transaction cannot use both `add` and `mutate` on one key.
+    /// A transaction cannot use both `add` and `mutate` on one key.
     pub fn mutate<K>(&self, key: impl Data<K>, mutation: Mutation) {
         self.write(Change::Mutate(key.into_bytes().into(), vec![mutation]));
     }

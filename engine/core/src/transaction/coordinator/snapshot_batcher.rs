@@ -169,7 +169,7 @@ impl SnapshotBatcher {
         let mut shares = BTreeMap::from_iter(by_node(&taken.held).into_keys().map(|node| (node, Vec::new())));
         let mut snapshots = Vec::new();
         for (result, slots) in taken.results.iter().zip(slots) {
-            let numbers = result.as_deref().map(by_node).unwrap_or_default();
+            let numbers = result.as_deref().map_or_default(by_node);
             for slot in slots {
                 match result {
                     Ok(views) => {

@@ -25,7 +25,7 @@ use floe_os::throttled;
 use floe_raft::Nanos;
 use floe_shard::request::{Consistency, Query, Rejection, RequestId, Row};
 use floe_shard::{
-    Answer, Descriptor, KeyRange, LeaderRequest, MultiRaft, Route, ShardId, StateView, WriteBatch,
+    Descriptor, KeyRange, LeaderRequest, MultiRaft, Route, ShardId, ShardResponse, StateView, WriteBatch,
 };
 
 const REGISTRY_KEY: &[u8] = b"registry";
@@ -38,7 +38,7 @@ pub(crate) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
 }
 
 /// Submits a linearizable read. Its response either confirms that this core leads the meta shard, or says who does.
-pub(crate) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) -> Result<(), Answer> {
+pub(crate) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) -> Result<(), ShardResponse> {
     multi.submit_read(now, id, META_ROUTE, Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable)
 }
 
@@ -167,7 +167,7 @@ fn record_versions(
     }
     let Some(multi) = writer else { return Ok(None) };
     match raise_versions(now, multi, floor) {
-        Err(Answer::Rejected(Rejection::BadCommand { reason })) => {
+        Err(ShardResponse::Rejected(Rejection::BadCommand { reason })) => {
             return Err(PlacementError::VersionFloor(reason));
         }
         // The shard is busy or is changing its leader. The write would fail too, so both are retried later.
@@ -256,7 +256,7 @@ pub(crate) fn read_rows(
     KeyRange { start, end }: KeyRange,
 ) -> Result<Vec<Row>, MetaShardError> {
     let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
-    let Answer::Rows { rows, .. } = state.read(&query).map_err(MetaShardError::Read)? else {
+    let ShardResponse::Rows { rows, .. } = state.read(&query).map_err(MetaShardError::Read)? else {
         return Err(MetaShardError::NoRows);
     };
     Ok(rows)
@@ -292,7 +292,7 @@ pub(crate) fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Re
 }
 
 /// Proposes that the meta shard's later writes get versions above `floor`.
-fn raise_versions(now: Nanos, multi: &mut MultiRaft, floor: u64) -> Result<(), Answer> {
+fn raise_versions(now: Nanos, multi: &mut MultiRaft, floor: u64) -> Result<(), ShardResponse> {
     multi.submit_to_leader(now, UNTRACKED_REQUEST, META_ROUTE, LeaderRequest::RaiseVersions(floor))
 }
 

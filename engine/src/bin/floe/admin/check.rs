@@ -61,7 +61,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
         let count = report.findings.iter().filter(|finding| finding.kind == kind).count();
         (count > 0).then(|| format!("replicas that {what}: {count}"))
     }));
-    if report.findings.is_empty() { Ok(()) } else { Err(Failure::Negative(lines.join("\n      "))) }
+    report.findings.is_empty().ok_or_else(|| Failure::Negative(lines.join("\n      ")))
 }
 
 fn json(report: &CheckReport) -> Value {

@@ -30,5 +30,5 @@ pub fn run(args: CompactArgs) -> Result<(), Failure> {
     let mut spinner = Spinner::new();
     let report = admin.compact_blocking(range, move |so_far| spinner.show(so_far))?;
     crate::print(&format!("{report}\n"))?;
-    if report.failures.is_empty() { Ok(()) } else { Err(Failure::Negative(report.failures.join("\n      "))) }
+    report.failures.is_empty().ok_or_else(|| Failure::Negative(report.failures.join("\n      ")))
 }

@@ -297,7 +297,7 @@ impl ClusterSummary {
             let seconds = age.as_secs();
             format!("key \"{key}\" in shard {shard}: locked {seconds} s ago, waits for shard {waits_for}")
         }));
-        if problems.is_empty() { Ok(()) } else { Err(problems.join("\n      ")) }
+        problems.is_empty().ok_or_else(|| problems.join("\n      "))
     }
 
     /// Lists the replicas' faults, grouped by node and message. The shard table shows each replica's fault.

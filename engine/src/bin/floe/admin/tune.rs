@@ -187,7 +187,7 @@ impl Replies {
         }
         let lines: Vec<_> =
             reasons.iter().map(|(why, nodes)| format!("node {}: {why}", listed(nodes))).collect();
-        if lines.is_empty() { Ok(()) } else { Err(format!("{head}\n{}", lines.join("\n"))) }
+        lines.is_empty().ok_or_else(|| format!("{head}\n{}", lines.join("\n")))
     }
 
     /// Finds a node whose heartbeat interval is too long for some node's election timeout, and returns both ids.

@@ -276,7 +276,7 @@ fn choose_progress_file(args: &ImportArgs) -> Option<ProgressFile> {
     if source::is_stream(&args.file) {
         return None;
     }
-    // Earlier releases used the short form, so keeping it lets their imports be resumed.
+    // Stored resume points use the short form in this case, and a different one would restart their imports.
     let is_short = args.key.len() <= 1 && args.key_separator == KEY_SEPARATOR;
     let key = if is_short { json!(args.key.first()) } else { json!([args.key, args.key_separator]) };
     let mut request = json!({

@@ -76,7 +76,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
         crate::data::ttl::report_removed_rules(&client.admin());
     }
     let missing = Vec::from_iter(left.missing.iter().map(|range| args.missing(range)));
-    if missing.is_empty() { Ok(()) } else { Err(Failure::Negative(missing.join("\n      "))) }
+    missing.is_empty().ok_or_else(|| Failure::Negative(missing.join("\n      ")))
 }
 
 /// The hint that `floe status` prints about these absent nodes while shards lack a quorum.

@@ -295,5 +295,5 @@ fn supervise(nodes: &[NodeProcess], files: &ConfigFiles, receiver: &Receiver<Eve
             }
         }
     }
-    if is_stopping { Ok(()) } else { Err("all nodes have exited".into()) }
+    is_stopping.ok_or_else(|| "all nodes have exited".into())
 }

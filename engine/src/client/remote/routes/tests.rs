@@ -84,7 +84,7 @@ fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     let full = || LinkError::Dial(DialError::Refused(RejectionCode::ManyClients, "too many clients".into()));
     assert!(table.down(0, full()).is_empty());
     table.start(boxed_op(WRITE), 100 * SEC);
-    let CallResult::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
+    let CallResult::ShardResponse(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
     assert_eq!(*answer, Response::Rejected(Rejection::Unavailable { reason: full().to_string() }));
 }
 
@@ -102,7 +102,7 @@ fn rejection_by_a_stopping_node_stays_retryable() {
 /// completes.
 fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainResponse) -> Vec<CallResult> {
     let id = table.requests.ids_of(|_| true)[0];
-    table.on_answers(link_id, vec![ClientMessage::Answer { id, answer }])
+    table.on_answers(link_id, vec![ClientMessage::ShardResponse { id, answer }])
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn response_without_a_lock_completes_only_a_transaction_get() {
         let id = table.requests.ids_of(|_| true)[0];
         let answer = || vec![ClientMessage::UnlockedResponse { id, row: None, age_ns: 7 }];
         assert!(table.on_answers(1, answer()).is_empty(), "it was not sent on that connection");
-        let CallResult::Answer(_, response) = table.on_answers(0, answer()).remove(0) else {
+        let CallResult::ShardResponse(_, response) = table.on_answers(0, answer()).remove(0) else {
             panic!("no answer")
         };
         assert_eq!(*response, expected);

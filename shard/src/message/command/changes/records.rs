@@ -1,5 +1,5 @@
 //! The encoding of changes, both in a buffer and in the response to a poll. Each record holds the changes of one
-//! log entry. The format is part of protocol 7, and its integers are little-endian.
+//! log entry. The format is part of the protocol, and its integers are little-endian.
 //!
 //! ```text
 //! record:  version u64 | length u32 | changes

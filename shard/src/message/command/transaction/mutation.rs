@@ -22,8 +22,8 @@ const ROUTING_VERSION: u64 = (1 << 56) - 1;
 /// The values that one commit's mutations produce in one shard may total 1 MiB. Otherwise the commit fails, and writes
 /// nothing.
 ///
-/// From cluster version 0.6 on, a mutation that changes nothing does not write the row. The row keeps its version and
-/// its time of expiry, and watches see no event.
+/// A mutation that changes nothing does not write the row. The row keeps its version and its time of expiry, and
+/// watches see no event.
 ///
 /// ```
 /// use floe_shard::{Mutation, WriteBatch};

@@ -25,8 +25,8 @@ pub const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - FIXED_BYTES;
 /// The maximum number of range deletes in one transaction. It is limited because each may have to be cut at every shard
 /// boundary.
 pub const RANGE_DELETES_MAX: usize = 4096;
-/// Releases before 0.5 treat a step with more range deletes than this as malformed.
-const LEGACY_RANGE_DELETES_MAX: usize = 256;
+/// A step with more range deletes than this needs command version 5.
+const RANGE_DELETES_FEW: usize = 256;
 /// What each condition and each write counts as, besides its keys and its value.
 pub(super) const ITEM_BYTES: usize = 32;
 /// The length of the longest `i64` in decimal.
@@ -210,16 +210,16 @@ impl Part {
         }
     }
 
-    /// Whether the part is large or has a leader-validated range. Release 0.3 cannot apply either.
+    /// Whether the part is large or has a leader-validated range, and so needs command version 4.
     pub fn requires_extended_transactions(&self) -> bool {
         self.validated_ranges().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
     }
 
-    /// Whether the part has mutations, appends or many range deletes. Release 0.4 cannot apply any of them.
+    /// Whether the part has mutations, appends or many range deletes, and so needs command version 5.
     pub fn requires_mutations(&self) -> bool {
         let range_deletes =
             self.changes.iter().filter(|change| matches!(change, Change::DeleteRange(..))).count();
-        range_deletes > LEGACY_RANGE_DELETES_MAX || self.has_mutations_or_appends()
+        range_deletes > RANGE_DELETES_FEW || self.has_mutations_or_appends()
     }
 
     /// Whether the part has writes whose rules depend on the command version.

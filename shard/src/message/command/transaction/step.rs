@@ -1,6 +1,5 @@
 //! [`TransactionStep`] defines the log entries of the commit protocols. They are commands that only nodes may send,
-//! with one exception (`mutating_batch.rs`). A step has command version 3, 4 if release 0.3 cannot apply it, or 5 if
-//! release 0.4 cannot either.
+//! with one exception (`mutating_batch.rs`). A step has the lowest command version that can express it.
 //!
 //! ```text
 //! head, with bit 61 set and an optional stamp (`message/command/head.rs`) | rkyv archive of `TransactionStep`
@@ -28,11 +27,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The lowest command version that denotes a [`TransactionStep`].
 pub const STEP_VERSION: u8 = 3;
-/// The command version of large steps, of those with leader-validated ranges, and of `CommitAll` (cluster version 0.4).
+/// The command version of large steps, of those with leader-validated ranges, and of `CommitAll`.
 pub(crate) const STEP_VERSION_EXTENDED: u8 = 4;
-/// The command version of the steps with mutations, and of those of a commit in one round (cluster version 0.5).
+/// The command version of the steps with mutations, and of those of a commit in one round.
 pub const STEP_VERSION_MUTATIONS: u8 = 5;
-/// The command version of the steps that follow the more precise rules for mutations and appends (cluster version 0.6).
+/// The command version of the steps that follow the more precise rules for mutations and appends.
 pub(crate) const STEP_VERSION_PRECISE_MUTATIONS: u8 = 6;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.

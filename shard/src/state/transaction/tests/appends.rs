@@ -24,7 +24,7 @@ fn append_waits_for_lock_on_prefix_and_uses_version_of_its_entry() {
     assert_eq!(leader.answer(appended), None);
     leader.abort(1);
 
-    let Some(Answer::Written { version }) = leader.answer(appended) else {
+    let Some(ShardResponse::Written { version }) = leader.answer(appended) else {
         panic!("the append is still waiting")
     };
     let view = leader.multi.view(SHARD).unwrap().view;
@@ -48,7 +48,7 @@ fn in_flight_append_invalidates_scan_of_its_prefix() {
 
 /// Appends two rows, and returns the range from the start of the prefix to just behind them.
 fn filled_queue(leader: &mut Leader) -> (SmallBytes, SmallBytes) {
-    let Some(Answer::Written { version }) = leader.call(write(commit(append_part("q")))) else {
+    let Some(ShardResponse::Written { version }) = leader.call(write(commit(append_part("q")))) else {
         panic!("the append was not written")
     };
     ("q".into(), Append::new("q".into(), "".into()).key(version, 1).successor())
@@ -96,5 +96,5 @@ fn version_6_append_neither_waits_for_consumer_nor_invalidates_its_scan() {
 #[test]
 fn prepare_with_append_is_rejected() {
     let answer = Leader::new().call(prepare(1, append_part("q")));
-    assert_matches!(answer, Some(Answer::Rejected(Rejection::BadCommand { .. })));
+    assert_matches!(answer, Some(ShardResponse::Rejected(Rejection::BadCommand { .. })));
 }

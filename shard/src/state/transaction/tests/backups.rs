@@ -37,6 +37,6 @@ fn raise_versions_never_lowers_them_and_rejects_overflow() {
         assert_eq!(leader.responses.pop(), response);
     }
     let refused = leader.request_leader(LeaderRequest::RaiseVersions(u64::MAX));
-    assert_matches!(refused, Some(Answer::Rejected(Rejection::BadCommand { .. })));
-    assert_eq!(leader.call(put("a", "")), Some(Answer::Written { version: 1001 }));
+    assert_matches!(refused, Some(ShardResponse::Rejected(Rejection::BadCommand { .. })));
+    assert_eq!(leader.call(put("a", "")), Some(ShardResponse::Written { version: 1001 }));
 }

@@ -63,7 +63,7 @@ fn deferred_resolve_is_proposed_immediately_when_a_request_needs_it() {
         |leader| leader.get("long", true).is_some_and(|rows| rows[0].0 > 0),
         |leader| {
             let answer = leader.call(scan(Consistency::Linearizable));
-            matches!(answer, Some(Answer::Rows { rows, .. }) if !rows.is_empty())
+            matches!(answer, Some(ShardResponse::Rows { rows, .. }) if !rows.is_empty())
         },
         |leader| is_written(leader.call(prepare(2, put_part("a", 1)))),
         |leader| is_written(leader.call(put("unrelated", ""))),
@@ -84,7 +84,7 @@ fn deferred_cleanup_is_rejected_when_range_epoch_changes() {
     leader.call(prepare(1, put_part("a", 2)));
     let resolved = leader.clean_up(resolve(1, true));
     leader.multi.cancel_split(leader.now, SHARD, 1);
-    assert_matches!(leader.answer(resolved), Some(Answer::Rejected(Rejection::WrongEpoch { .. })));
+    assert_matches!(leader.answer(resolved), Some(ShardResponse::Rejected(Rejection::WrongEpoch { .. })));
 }
 
 #[test]

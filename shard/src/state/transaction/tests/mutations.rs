@@ -11,7 +11,7 @@ fn lease_version(leader: &Leader) -> u64 {
     leader.multi.view(SHARD).unwrap().view.get(b"lease").unwrap().unwrap().version
 }
 
-/// Replicas of release 0.5 write the row, and all replicas must agree on its version.
+/// A stored step of command version 5 writes the row, and all replicas must agree on its version.
 #[test]
 fn no_op_mutation_keeps_row_version_only_from_command_version_6() {
     let mut leader = Leader::new();

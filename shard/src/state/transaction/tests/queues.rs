@@ -6,7 +6,7 @@ use crate::state::locks::tests::VISITED_NODES;
 
 const ROUTE: Route = Route { shard: SHARD, range_epoch: 1 };
 const MS: Nanos = SECOND / 1000;
-const BUSY: Answer = Answer::Rejected(Rejection::Busy(BusyReason::Requests));
+const BUSY: ShardResponse = ShardResponse::Rejected(Rejection::Busy(BusyReason::Requests));
 
 /// Competing calls, each of which reads a span for update and then writes the key "hot".
 struct Contenders {
@@ -105,7 +105,7 @@ impl Contenders {
         let before = self.cost();
         self.serve(200);
         assert!(self.served.iter().copied().eq(1..=201), "{:?}", self.served);
-        assert!(self.leader.answers.values().all(|answer| matches!(answer, Answer::Written { .. })));
+        assert!(self.leader.answers.values().all(|answer| matches!(answer, ShardResponse::Written { .. })));
         let after = self.cost();
         Cost {
             requests: after.requests - before.requests,

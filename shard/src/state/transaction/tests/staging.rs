@@ -3,8 +3,8 @@
 use super::*;
 use crate::state::locks::{CommitRecord, LockTable, PreparedPart, StagedInfo};
 
-const NOT_DECIDED: Option<Answer> = Some(Answer::ConditionFailed { condition: 0 });
-const ABORTED: Option<Answer> = Some(Answer::Rejected(Rejection::Aborted));
+const NOT_DECIDED: Option<ShardResponse> = Some(ShardResponse::ConditionFailed { condition: 0 });
+const ABORTED: Option<ShardResponse> = Some(ShardResponse::Rejected(Rejection::Aborted));
 const STAMP: Stamp = Stamp { handle: 1, number: 1, lowest_open: 1 };
 
 /// Stages a put of `key` for a transaction whose primary key is `p`.
@@ -23,14 +23,14 @@ fn stage(number: u64, key: &'static str, stamp: Option<Stamp>) -> Request {
 }
 
 impl Leader {
-    fn status(&mut self, number: u64, key: &str) -> Option<Answer> {
+    fn status(&mut self, number: u64, key: &str) -> Option<ShardResponse> {
         self.request_leader(LeaderRequest::Cleanup(Cleanup::CheckStatus {
             id: id(1, number),
             key: key.into(),
         }))
     }
 
-    fn decide(&mut self, number: u64, commits: bool) -> Option<Answer> {
+    fn decide(&mut self, number: u64, commits: bool) -> Option<ShardResponse> {
         self.request_leader(LeaderRequest::Cleanup(Cleanup::Decide {
             id: id(1, number),
             primary: "p".into(),

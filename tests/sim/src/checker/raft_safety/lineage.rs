@@ -116,7 +116,7 @@ impl RaftSafetyChecker {
 
     /// The shards that were split from this one, by the index of their splits.
     pub fn children(&self, shard: ShardId) -> BTreeMap<Index, ShardId> {
-        self.shards.get(&shard).map(|shard| shard.lineage.children.clone()).unwrap_or_default()
+        self.shards.get(&shard).map_or_default(|shard| shard.lineage.children.clone())
     }
 
     /// Returns the shard and all of its descendants.

@@ -25,8 +25,7 @@ impl Elastic {
         let active = active_nodes(world);
         let misplaced = world.shard_ids().find(|&shard| {
             let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { world.plan.voters };
-            let places =
-                world.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
+            let places = world.newest_descriptor(shard).map_or_default(|descriptor| &*descriptor.replicas);
             let found = world.multi_rafts().filter(|(_, multi)| multi.raft(shard).is_some()).count();
             (places.len(), found) != (wanted, wanted)
                 || places

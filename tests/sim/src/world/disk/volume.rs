@@ -88,7 +88,7 @@ impl Disk {
     }
 
     fn existing_dir(&self, dir: &str) -> io::Result<()> {
-        if self.dirs.contains(dir) { Ok(()) } else { Err(not_found()) }
+        self.dirs.contains(dir).ok_or_else(not_found)
     }
 
     fn existing_file(&self, path: &str) -> io::Result<Inode> {

@@ -1,6 +1,7 @@
 //! A steady load of puts and gets that runs in the background of a scale test.
 
 use floe::Client;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,18 +13,12 @@ const THINK_TIME: Duration = Duration::from_millis(32);
 /// Writes and reads keys across the whole key space while `step` runs. Prints a summary, and returns the errors of the
 /// calls that failed.
 pub fn under_load(client: &Client, step: impl FnOnce()) -> Vec<String> {
-    /// Stops the load even if the step panics.
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let is_over = &AtomicBool::new(false);
     let mut rounds = thread::scope(|scope| {
         let callers =
             Vec::from_iter((0..CALLERS).map(|first| scope.spawn(move || call(client, first, is_over))));
-        let end = StopOnDrop(is_over);
+        // Stop the load even if the step panics.
+        let end = DropGuard::new(is_over, |is_over| is_over.store(true, Ordering::Relaxed));
         step();
         drop(end);
         Vec::from_iter(callers.into_iter().flat_map(|caller| caller.join().unwrap()))

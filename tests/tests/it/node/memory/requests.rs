@@ -152,7 +152,7 @@ impl Requests {
         eventually(|| {
             let mut calls = Vec::from_iter(batches.iter().map(|batch| self.client.write(batch))).into_iter();
             batches.retain(|_| calls.next().unwrap().wait().is_err());
-            if batches.is_empty() { Ok(()) } else { Err(batches.len()) }
+            batches.is_empty().ok_or(batches.len())
         });
     }
 

@@ -5,7 +5,7 @@ use crate::protocol::codec::wire::*;
 use crate::protocol::codec::{Batch, CodecError};
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Message};
-use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, PeerBatch, PeerMessage};
+use floe_shard::peer::{Beat, BeatResponse, GroupBeat, GroupBeatResponse, PeerBatch, PeerMessage};
 use floe_shard::{Epoch, RaftMessages, ShardId};
 
 /// Decodes a body whose checksum has been verified. Payloads are 8-byte-aligned slices of `body`.
@@ -210,7 +210,7 @@ fn beat(wire: &ArchivedWireBeat) -> Result<Beat> {
     Ok(Beat { boot_epoch: wire.boot_epoch.to_native(), groups })
 }
 
-fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {
+fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatResponse> {
     let columns =
         [&wire.from, &wire.to, &wire.terms, &wire.read_rounds, &wire.echo_ns, &wire.promise_ns, &wire.stamps];
     let rows = wire.shards.len();
@@ -219,7 +219,7 @@ fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {
     }
     let mut groups = Vec::with_capacity(rows);
     for at in 0..rows {
-        groups.push(GroupBeatReply {
+        groups.push(GroupBeatResponse {
             shard: ShardId(wire.shards[at].to_native()),
             from: replica(wire.from[at])?,
             to: replica(wire.to[at])?,
@@ -232,5 +232,5 @@ fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {
             },
         });
     }
-    Ok(BeatReply { boot_epoch: wire.boot_epoch.to_native(), groups })
+    Ok(BeatResponse { boot_epoch: wire.boot_epoch.to_native(), groups })
 }

@@ -62,7 +62,7 @@ impl DuplicateCounter {
         let sample = format!(
             "1 key in {sample_interval} was checked for duplicates; the file has about {keys} different keys"
         );
-        Some(replaced.map(|replaced| format!("at least {replaced}\n  ")).unwrap_or_default() + &sample)
+        Some(replaced.map_or_default(|replaced| format!("at least {replaced}\n  ")) + &sample)
     }
 }
 

@@ -167,8 +167,7 @@ fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
 /// Recognizes a file type that cannot be imported, and returns a description with advice. A magic number alone is
 /// not enough, because a row may start with the same letters.
 fn unsupported_format(head: &[u8]) -> Option<&'static str> {
-    unsupported_binary_format(head)
-        .or_else(|| unsupported_text_format(head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head)))
+    unsupported_binary_format(head).or_else(|| unsupported_text_format(head.trim_prefix(BYTE_ORDER_MARK)))
 }
 
 fn unsupported_binary_format(head: &[u8]) -> Option<&'static str> {
