@@ -164,4 +164,4 @@ pub use hdrhistogram::Histogram;
 
 // These appear in the signatures of `state_machine`, but applications have no need to name them here.
 #[doc(hidden)]
-pub use floe_shard::{BadDescriptor, DumpHead, Rejection, Rest, ShardResponse, StateView};
+pub use floe_shard::{Rejection, Rest, ShardResponse, StateView};

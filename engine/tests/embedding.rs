@@ -1,12 +1,13 @@
 //! Tests that an application needs no dependency other than `floe`. Apart from that crate, they use the standard
 //! library and `tempfile`.
 
+use floe::state_machine::DumpHead;
 use floe::state_machine::{
     BadPayload, CommandResult, Dump, Job, JobDone, Pressure, QueryResult, Stage, StateMachine, View,
 };
 use floe::{
-    Bytes, Client, Config, Data, DumpHead, Engine, KeyRange, Mark, Query, ReadError, Row, ScanOptions,
-    Versioned, WriteBatch, WriteError,
+    Bytes, Client, Config, Data, Engine, KeyRange, Mark, Query, ReadError, Row, ScanOptions, Versioned,
+    WriteBatch, WriteError,
 };
 use std::assert_matches;
 use std::borrow::Cow;
@@ -41,7 +42,6 @@ fn every_type_in_the_public_api_can_be_named() {
         let _: (floe::Epoch, floe::Membership) = (epoch, membership);
         let _: (floe::ReplicaId, floe::ReplicaRole) = (place.replica, place.role);
     };
-    let _: fn(&[u8]) -> Result<floe::Descriptor, floe::BadDescriptor> = floe::Descriptor::decode;
     let _ = |query: Query| {
         let Query::Scan { view, .. } = query else { return };
         let _: Option<floe::ViewId> = view;

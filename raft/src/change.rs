@@ -16,7 +16,7 @@
 //! - A leader that is no longer a voter keeps leading until the change is committed, without counting itself. It
 //!   then transfers its leadership to the best voter, or steps down (paper §6, thesis §4.2.2).
 
-use crate::error::Refused;
+use crate::error::Rejected;
 use crate::if_planted;
 use crate::leader::{Leader, RaftView};
 use crate::membership::{Change, Membership};
@@ -67,22 +67,22 @@ impl Raft {
         change: &MembershipChange,
         force: bool,
         context: &[u8],
-    ) -> Result<Mark, Refused> {
+    ) -> Result<Mark, Rejected> {
         self.advance_clock(now);
         let known_leader = self.leader();
         let Role::Leader(leader) = &self.role else {
-            return Err(Refused::NotLeader { leader: known_leader });
+            return Err(Rejected::NotLeader { leader: known_leader });
         };
 
         let mut has_own_commit = self.commit >= leader.term_start();
         if_planted!(Bug::ChangeBeforeOwnCommit if !has_own_commit => has_own_commit = true);
         if !has_own_commit {
-            return Err(Refused::NothingCommittedYet);
+            return Err(Rejected::NothingCommittedYet);
         }
         let mut is_change_pending = self.members.since > self.commit;
         if_planted!(Bug::SecondChangeUncommitted if is_change_pending => is_change_pending = false);
         if is_change_pending {
-            return Err(Refused::ChangePending { index: self.members.since });
+            return Err(Rejected::ChangePending { index: self.members.since });
         }
 
         let current = &self.members.current;
@@ -91,7 +91,7 @@ impl Raft {
             MembershipChange::EnterJoint { changes, auto_leave } => current.enter_joint(changes, *auto_leave),
             MembershipChange::LeaveJoint => current.leave_joint(),
         };
-        let next = next.map_err(Refused::Change)?;
+        let next = next.map_err(Rejected::Change)?;
 
         if !force {
             leader.check_live_quorum(&self.view(), &next)?;
@@ -99,7 +99,7 @@ impl Raft {
         self.append_membership(&next, context)
     }
 
-    fn append_membership(&mut self, next: &Membership, context: &[u8]) -> Result<Mark, Refused> {
+    fn append_membership(&mut self, next: &Membership, context: &[u8]) -> Result<Mark, Rejected> {
         next.assert_sound();
         let mark = Mark::new(self.term, self.log.last_index() + 1);
         let data = next.encode(context);
@@ -278,7 +278,7 @@ impl Leader {
     ///
     /// A voter that has not responded to this leader yet may be dead. If the quorum depends on such a voter, the
     /// result is `VotersUnheard`, and the caller can try again shortly.
-    fn check_live_quorum(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Refused> {
+    fn check_live_quorum(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Rejected> {
         let is_quorum = |is_ready: &dyn Fn(&Progress) -> bool| {
             let vote = |id| match self.peers.iter().find(|peer| peer.id == id) {
                 Some(peer) => Some(is_ready(peer)),
@@ -289,16 +289,16 @@ impl Leader {
 
         let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
         if !is_quorum(&may_be_ready) {
-            return Err(Refused::LosesQuorum);
+            return Err(Rejected::LosesQuorum);
         }
         if !is_quorum(&|peer| is_ready(peer, view)) {
-            return Err(Refused::VotersUnheard);
+            return Err(Rejected::VotersUnheard);
         }
         self.check_promotion(view, next)
     }
 
     /// Checks that no voter that is alive and caught up is replaced by one that is not.
-    fn check_promotion(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Refused> {
+    fn check_promotion(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Rejected> {
         let old_voters = &view.membership.voters;
         let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
         let was_ready = |id: &&ReplicaId| {
@@ -314,10 +314,10 @@ impl Leader {
         let needed = ready_voters_removed.min(new_voters().count());
 
         if new_voters().filter(|peer| may_be_ready(peer)).count() < needed {
-            return Err(Refused::PromotesTooEarly);
+            return Err(Rejected::PromotesTooEarly);
         }
         if new_voters().filter(|peer| is_ready(peer, view)).count() < needed {
-            return Err(Refused::VotersUnheard);
+            return Err(Rejected::VotersUnheard);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::fmt;
 /// Why a proposal, a read, a transfer or a membership change was rejected. The call had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Refused {
+pub enum Rejected {
     /// This replica isn't the leader.
     NotLeader {
         /// The leader of the current term, if known.
@@ -41,7 +41,7 @@ pub enum Refused {
     PromotesTooEarly,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for Rejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader: Some(leader) } => write!(f, "not the leader; the leader is {leader}"),
@@ -68,7 +68,7 @@ impl fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for Rejected {}
 
 /// Why [`crate::Raft::slice`] can't return a range of entries. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -317,7 +317,7 @@ impl Raft {
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
         let Ack { from, to, term, matched, stamp } = self.take_ack_up_to(self.writes.durable())?;
         let body = if self.is_disk_full {
-            Body::AppendRefused { matched, stamp }
+            Body::AppendFull { matched, stamp }
         } else {
             Body::AppendAccepted { matched, stamp }
         };

@@ -5,7 +5,7 @@
 //! work must set `needs_flush`.
 
 use crate::config::Config;
-use crate::error::Refused;
+use crate::error::Rejected;
 use crate::lazy::Lazy;
 use crate::lend::SendAppend;
 use crate::log::Log;
@@ -103,14 +103,14 @@ impl Leader {
 
     /// Checks whether a proposal may be appended, and counts it toward the limit on uncommitted bytes.
     #[inline]
-    pub(crate) fn admit(&mut self, entry: &Entry, config: &Config) -> Result<(), Refused> {
+    pub(crate) fn admit(&mut self, entry: &Entry, config: &Config) -> Result<(), Rejected> {
         if let Some(transfer) = &self.transfer {
-            return Err(Refused::TransferInProgress { target: transfer.to });
+            return Err(Rejected::TransferInProgress { target: transfer.to });
         }
 
         let size = proposal_size(entry);
         if self.uncommitted_bytes > 0 && self.uncommitted_bytes + size > config.uncommitted_bytes_max {
-            return Err(Refused::TooManyUncommittedBytes);
+            return Err(Rejected::TooManyUncommittedBytes);
         }
 
         self.uncommitted_bytes += size;
@@ -404,20 +404,20 @@ impl Raft {
     /// # Errors
     /// Fails without any effect if this replica is not the leader, a transfer to another replica is in progress, or
     /// `to` is not another voter.
-    pub fn transfer_leadership(&mut self, now: Nanos, to: ReplicaId) -> Result<(), Refused> {
+    pub fn transfer_leadership(&mut self, now: Nanos, to: ReplicaId) -> Result<(), Rejected> {
         self.advance_clock(now);
         let known_leader = self.leader();
         let is_other_voter = to != self.id && self.members.current.is_voter(to);
         let Role::Leader(leader) = &mut self.role else {
-            return Err(Refused::NotLeader { leader: known_leader });
+            return Err(Rejected::NotLeader { leader: known_leader });
         };
         if !is_other_voter {
-            return Err(Refused::NotAVoter);
+            return Err(Rejected::NotAVoter);
         }
 
         match &leader.transfer {
             Some(transfer) if transfer.to == to => return Ok(()),
-            Some(transfer) => return Err(Refused::TransferInProgress { target: transfer.to }),
+            Some(transfer) => return Err(Rejected::TransferInProgress { target: transfer.to }),
             None => {}
         }
 
@@ -618,7 +618,7 @@ impl Raft {
         let waiting_max = self.config.peer_reads_max;
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.reads.pending_count_of(from) >= waiting_max {
-            return self.send(from, Body::ReadIndexRefused { context });
+            return self.send(from, Body::ReadIndexRejected { context });
         }
         self.handle_read(ReadRequest { context, from: Some(from) });
     }

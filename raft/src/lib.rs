@@ -182,7 +182,7 @@ mod writes;
 
 pub use change::MembershipChange;
 pub use config::{Config, ConfigError};
-pub use error::{ChangeError, NotHeld, Refused};
+pub use error::{ChangeError, NotHeld, Rejected};
 pub use lazy::{Lazy, Part};
 #[doc(hidden)]
 pub use lease::ClockMargins;

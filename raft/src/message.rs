@@ -95,7 +95,7 @@ pub enum Body {
     },
     /// As `AppendAccepted`, but the follower's disk is full, and it accepts no more commands
     /// ([`crate::Raft::set_full`]).
-    AppendRefused {
+    AppendFull {
         /// Last index that is both durable here and known to be the leader's.
         matched: Index,
         /// Lease and stale-read stamps.
@@ -145,7 +145,7 @@ pub enum Body {
     },
     /// Rejects a `ReadIndex`, because too many reads of this follower are already waiting
     /// ([`crate::Config::peer_reads_max`]). The follower may retry later.
-    ReadIndexRefused {
+    ReadIndexRejected {
         /// The `context` of the request.
         context: u64,
     },

@@ -10,7 +10,7 @@
 
 use crate::candidate::Votes;
 use crate::config::Config;
-use crate::error::Refused;
+use crate::error::Rejected;
 use crate::faults::Faults;
 use crate::follower::{Follower, Installing};
 use crate::freshness::Freshness;
@@ -256,12 +256,12 @@ impl Raft {
         kind: EntryKind,
         version: u8,
         data: Bytes,
-    ) -> Result<Mark, Refused> {
+    ) -> Result<Mark, Rejected> {
         assert!(kind != EntryKind::Membership, "{}: use propose_membership for membership entries", self.id);
         self.advance_clock(now);
         let known_leader = self.leader();
         let Role::Leader(leader) = &mut self.role else {
-            return Err(Refused::NotLeader { leader: known_leader });
+            return Err(Rejected::NotLeader { leader: known_leader });
         };
 
         let mark = Mark::new(self.term, self.log.last_index() + 1);
@@ -279,19 +279,19 @@ impl Raft {
     ///
     /// # Errors
     /// Fails without any effect if no leader is known, or too many reads are already waiting for it.
-    pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Refused> {
+    pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Rejected> {
         self.advance_clock(now);
         match &mut self.role {
             Role::Leader(_) => self.handle_read(ReadRequest { context, from: None }),
             Role::Follower(Follower { leader: Some(leader), forwarded, .. }) => {
                 let leader = *leader;
                 if forwarded.len() >= self.config.peer_reads_max {
-                    return Err(Refused::TooManyReads);
+                    return Err(Rejected::TooManyReads);
                 }
                 forwarded.push_back(ForwardedRead { context, requested_at: self.now });
                 self.send(leader, Body::ReadIndex { context });
             }
-            _ => return Err(Refused::NotLeader { leader: None }),
+            _ => return Err(Rejected::NotLeader { leader: None }),
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ impl Raft {
                 self.on_append(from, prev, commit, held_by_all, entries, stamp)
             }
             Body::AppendAccepted { matched, stamp } => self.on_append_accepted(from, matched, stamp),
-            Body::AppendRefused { matched, stamp } => self.on_append_refused(from, matched, stamp),
+            Body::AppendFull { matched, stamp } => self.on_append_refused(from, matched, stamp),
             Body::AppendRejected { prev, hint, stamp } => self.on_append_rejected(from, prev, hint, stamp),
             Body::Heartbeat { commit, read_round, stamp } => {
                 self.on_heartbeat(from, commit, read_round, stamp)
@@ -65,7 +65,7 @@ impl Raft {
             Body::TimeoutNow => self.on_timeout_now(from),
             Body::ReadIndex { context } => self.on_read_index(from, context),
             Body::ReadIndexReply { context, index } => self.on_read_index_reply(from, context, index),
-            Body::ReadIndexRefused { context } => self.on_read_index_refused(from, context),
+            Body::ReadIndexRejected { context } => self.on_read_index_refused(from, context),
             Body::InstallSnapshot { mark, ref membership, stamp } => {
                 self.on_install_snapshot(from, mark, membership.clone(), stamp);
             }
@@ -80,7 +80,7 @@ impl Raft {
             Body::PreVoteReply { .. }
                 | Body::VoteReply { .. }
                 | Body::AppendAccepted { .. }
-                | Body::AppendRefused { .. }
+                | Body::AppendFull { .. }
                 | Body::AppendRejected { .. }
                 | Body::HeartbeatReply { .. }
         );

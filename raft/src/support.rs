@@ -493,7 +493,7 @@ impl Leader {
 fn echo_of(body: &Body) -> Option<Nanos> {
     match body {
         Body::AppendAccepted { stamp, .. }
-        | Body::AppendRefused { stamp, .. }
+        | Body::AppendFull { stamp, .. }
         | Body::AppendRejected { stamp, .. }
         | Body::HeartbeatReply { stamp, .. } => Some(stamp.echo_ns),
         _ => None,

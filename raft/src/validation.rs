@@ -83,7 +83,7 @@ impl Raft {
                 check_entries(*prev, entries, term).or_else(|| self.find_committed_conflict(*prev, entries))
             }
             Body::InstallSnapshot { mark, membership, .. } => self.check_snapshot(*mark, membership, term),
-            Body::AppendAccepted { matched: index, .. } | Body::AppendRefused { matched: index, .. } => {
+            Body::AppendAccepted { matched: index, .. } | Body::AppendFull { matched: index, .. } => {
                 self.check_response_index(term, *index)
             }
             Body::AppendRejected { prev, .. } => self.check_response_index(term, prev.index),
@@ -96,7 +96,7 @@ impl Raft {
             | Body::TimeoutNow
             | Body::ReadIndex { .. }
             | Body::ReadIndexReply { .. }
-            | Body::ReadIndexRefused { .. } => None,
+            | Body::ReadIndexRejected { .. } => None,
         }
     }
 
@@ -146,7 +146,7 @@ fn largest_number(body: &Body) -> u64 {
     match body {
         Body::PreVote { last } | Body::Vote { last, .. } => larger_field(last),
         Body::Append { prev, commit, held_by_all, .. } => larger_field(prev).max(*commit).max(*held_by_all),
-        Body::AppendAccepted { matched, .. } | Body::AppendRefused { matched, .. } => *matched,
+        Body::AppendAccepted { matched, .. } | Body::AppendFull { matched, .. } => *matched,
         Body::AppendRejected { prev, hint, .. } => larger_field(prev).max(larger_field(hint)),
         Body::Heartbeat { commit, .. } => *commit,
         Body::ReadIndexReply { index, .. } => *index,
@@ -156,7 +156,7 @@ fn largest_number(body: &Body) -> u64 {
         | Body::HeartbeatReply { .. }
         | Body::TimeoutNow
         | Body::ReadIndex { .. }
-        | Body::ReadIndexRefused { .. } => 0,
+        | Body::ReadIndexRejected { .. } => 0,
     }
 }
 

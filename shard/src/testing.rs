@@ -80,17 +80,17 @@ impl Turns {
         self.sends_after.append(&mut output.sends_after);
         self.answers.append(&mut output.answers);
         self.turned.append(&mut output.turned);
-        for (peer, PeerBatch { beat, beat_reply, .. }) in output.heartbeats {
+        for (peer, PeerBatch { beat, beat_response, .. }) in output.heartbeats {
             let batch = self.sends.entry(peer).or_default();
             if let Some(mut beat) = beat {
                 beat.groups.splice(..0, batch.beat.take().into_iter().flat_map(|earlier| earlier.groups));
                 batch.beat = Some(beat);
             }
-            if let Some(mut response) = beat_reply {
+            if let Some(mut response) = beat_response {
                 response
                     .groups
-                    .splice(..0, batch.beat_reply.take().into_iter().flat_map(|earlier| earlier.groups));
-                batch.beat_reply = Some(response);
+                    .splice(..0, batch.beat_response.take().into_iter().flat_map(|earlier| earlier.groups));
+                batch.beat_response = Some(response);
             }
         }
         for event in output.events {

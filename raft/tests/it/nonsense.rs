@@ -215,14 +215,14 @@ impl FuzzedReplica {
             8 => Body::TimeoutNow,
             9 => Body::ReadIndex { context },
             10 => Body::ReadIndexReply { context, index: self.index(random) },
-            11 => Body::ReadIndexRefused { context },
+            11 => Body::ReadIndexRejected { context },
             12 => {
                 let valid = random.one_in(2).then(|| self.raft.membership().clone());
                 let membership = valid.unwrap_or_else(|| Self::membership(random));
                 Body::InstallSnapshot { mark: self.mark(random), membership, stamp }
             }
             13..15 => Body::AppendAccepted { matched: self.index(random), stamp: follower_stamp },
-            15 => Body::AppendRefused { matched: self.index(random), stamp: follower_stamp },
+            15 => Body::AppendFull { matched: self.index(random), stamp: follower_stamp },
             _ => {
                 let prev = self.mark(random);
                 let entries = self.entries(random, prev);

@@ -152,7 +152,7 @@ impl Script {
     }
 
     /// Proposes several entries between two calls of `ready`.
-    fn propose(&mut self, node: usize, data: Vec<Bytes>) -> Option<Option<floe_raft::Refused>> {
+    fn propose(&mut self, node: usize, data: Vec<Bytes>) -> Option<Option<floe_raft::Rejected>> {
         self.cluster.with(node, |raft, now| {
             data.into_iter().find_map(|data| raft.propose(now, EntryKind::Command, 0, data).err())
         })

@@ -19,7 +19,7 @@ pub struct PeerBatch {
     /// The coalesced heartbeats of all groups that need one. It also shows that the sending core is alive.
     pub beat: Option<Beat>,
     /// The responses to heartbeats.
-    pub beat_reply: Option<BeatResponse>,
+    pub beat_response: Option<BeatResponse>,
     /// All other messages, in order.
     pub messages: Vec<PeerMessage>,
 }
@@ -27,7 +27,7 @@ pub struct PeerBatch {
 impl PeerBatch {
     /// Whether there is nothing to send.
     pub fn is_empty(&self) -> bool {
-        self.beat.is_none() && self.beat_reply.is_none() && self.messages.is_empty()
+        self.beat.is_none() && self.beat_response.is_none() && self.messages.is_empty()
     }
 }
 

@@ -35,7 +35,7 @@ use crate::message::descriptor::ReplicaRole;
 use crate::message::ids::NodeId;
 use crate::message::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Rejection, RequestId, Seat};
 use crate::state::outbox::TurnOutbox;
-use floe_raft::{Change, Entry, Mark, Membership, MembershipChange, Nanos, Refused, ReplicaId, if_planted};
+use floe_raft::{Change, Entry, Mark, Membership, MembershipChange, Nanos, Rejected, ReplicaId, if_planted};
 
 /// The log of a new shard begins after this mark. The initial members hold the empty state at this mark, whereas a
 /// replica that is added later must receive a snapshot.
@@ -119,8 +119,8 @@ impl Replica {
                 }
                 Ok(ChangeAttempt::Proposed)
             }
-            Err(Refused::VotersUnheard) => Ok(ChangeAttempt::TooEarly),
-            Err(Refused::PromotesTooEarly) if now < requested.wait_until => Ok(ChangeAttempt::TooEarly),
+            Err(Rejected::VotersUnheard) => Ok(ChangeAttempt::TooEarly),
+            Err(Rejected::PromotesTooEarly) if now < requested.wait_until => Ok(ChangeAttempt::TooEarly),
             Err(why) => Err(self.descriptor.rejection(why)),
         }
     }

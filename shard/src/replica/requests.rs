@@ -25,7 +25,7 @@ use crate::state::output::Output;
 use crate::state::pending_read::{PendingRead, ReadKind};
 use crate::state::transaction::Participant;
 use bytes::Bytes;
-use floe_raft::{EntryKind, Index, Leadership, Nanos, Ready, Refused, if_planted};
+use floe_raft::{EntryKind, Index, Leadership, Nanos, Ready, Rejected, if_planted};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -435,7 +435,7 @@ impl Replica {
             return Err(ShardResponse::Rejected(Rejection::Busy(BusyReason::Transfer)));
         }
         self.raft.transfer_leadership(now, target).map_err(|why| match why {
-            Refused::NotAVoter => not_a_member(),
+            Rejected::NotAVoter => not_a_member(),
             why => ShardResponse::Rejected(self.descriptor.rejection(why)),
         })?;
         self.work.leadership_transfer = Some((id, target));

@@ -220,9 +220,9 @@ fn releases_queued_for_calls_to_absent_replicas_are_bounded() {
     let call =
         |shard| GroupBeatResponse { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
     let releases_after = |cluster: &mut Cluster, shards: std::ops::Range<u64>| {
-        let beat_reply =
+        let beat_response =
             Some(BeatResponse { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
-        let mut batch = PeerBatch { beat_reply, ..PeerBatch::default() };
+        let mut batch = PeerBatch { beat_response, ..PeerBatch::default() };
         cluster.nodes[leader].multi.receive(cluster.now, addr(follower), &mut batch);
         let mut released = std::collections::BTreeSet::new();
         for _ in 0..1000 {
@@ -392,10 +392,10 @@ fn release_is_not_sent_before_leaders_turn() {
     let to = raft(&cluster, leader, S1).id();
     let response =
         GroupBeatResponse { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
-    let beat_reply = Some(BeatResponse { boot_epoch: 1, groups: vec![response] });
+    let beat_response = Some(BeatResponse { boot_epoch: 1, groups: vec![response] });
     let now = cluster.now + 30 * MS;
     let multi = &mut cluster.nodes[leader].multi;
-    multi.receive(now, addr(follower), &mut PeerBatch { beat_reply, ..PeerBatch::default() });
+    multi.receive(now, addr(follower), &mut PeerBatch { beat_response, ..PeerBatch::default() });
     let mut releases_at = |now, has_turn: bool| {
         multi.tick(now);
         if has_turn {
@@ -434,8 +434,8 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
     let groups = vec![GroupBeatResponse { shard: S1, from, to, term, read_round: 0, stamp }];
-    let beat_reply = Some(BeatResponse { boot_epoch: 1, groups });
-    multi.receive(now + 1, second, &mut PeerBatch { beat_reply, ..PeerBatch::default() });
+    let beat_response = Some(BeatResponse { boot_epoch: 1, groups });
+    multi.receive(now + 1, second, &mut PeerBatch { beat_response, ..PeerBatch::default() });
     let mut confirmed = multi.raft(S1).unwrap().confirmed_followers();
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }

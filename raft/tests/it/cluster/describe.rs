@@ -45,14 +45,14 @@ pub fn describe(message: &Message) -> String {
             format!("append prev={prev} commit={commit} [{}]", entries.join(" "))
         }
         Body::AppendAccepted { matched, .. } => format!("accepted {matched}"),
-        Body::AppendRefused { matched, .. } => format!("full after {matched}"),
+        Body::AppendFull { matched, .. } => format!("full after {matched}"),
         Body::AppendRejected { prev, hint, .. } => format!("rejected prev={prev} hint={hint}"),
         Body::Heartbeat { commit, read_round, .. } => format!("heartbeat commit={commit} round={read_round}"),
         Body::HeartbeatReply { read_round, .. } => format!("heartbeat reply round={read_round}"),
         Body::TimeoutNow => "timeout now".into(),
         Body::ReadIndex { context } => format!("read index {context}"),
         Body::ReadIndexReply { context, index } => format!("read index {context} is {index}"),
-        Body::ReadIndexRefused { context } => format!("read index {context} refused"),
+        Body::ReadIndexRejected { context } => format!("read index {context} refused"),
         Body::InstallSnapshot { mark, .. } => format!("install snapshot {mark}"),
     };
     format!("  {}>{} t{} {body}", message.from, message.to, message.term)

@@ -2,7 +2,7 @@
 
 use super::{BusyReason, Rejection};
 use crate::message::descriptor::Descriptor;
-use floe_raft::{ChangeError, Refused, ReplicaId};
+use floe_raft::{ChangeError, Rejected, ReplicaId};
 
 impl Descriptor {
     pub(crate) fn wrong_epoch(&self) -> Rejection {
@@ -19,19 +19,19 @@ impl Descriptor {
     }
 
     /// Translates an error of the Raft group into the rejection that the caller sees.
-    pub(crate) fn rejection(&self, why: Refused) -> Rejection {
+    pub(crate) fn rejection(&self, why: Rejected) -> Rejection {
         match why {
-            Refused::NotLeader { leader } => self.not_leader(leader),
-            Refused::TransferInProgress { .. } => Rejection::Busy(BusyReason::Transfer),
-            Refused::TooManyUncommittedBytes => Rejection::Busy(BusyReason::UncommittedBytes),
-            Refused::TooManyReads => Rejection::Busy(BusyReason::Requests),
-            Refused::ChangePending { .. } | Refused::NothingCommittedYet | Refused::VotersUnheard => {
+            Rejected::NotLeader { leader } => self.not_leader(leader),
+            Rejected::TransferInProgress { .. } => Rejection::Busy(BusyReason::Transfer),
+            Rejected::TooManyUncommittedBytes => Rejection::Busy(BusyReason::UncommittedBytes),
+            Rejected::TooManyReads => Rejection::Busy(BusyReason::Requests),
+            Rejected::ChangePending { .. } | Rejected::NothingCommittedYet | Rejected::VotersUnheard => {
                 Rejection::Busy(BusyReason::MemberChange)
             }
-            Refused::Change(ChangeError::AlreadyJoint { .. })
-            | Refused::LosesQuorum
-            | Refused::PromotesTooEarly => Rejection::BadChange { reason: why.to_string() },
-            Refused::Change(_) => Rejection::BadCommand { reason: why.to_string() },
+            Rejected::Change(ChangeError::AlreadyJoint { .. })
+            | Rejected::LosesQuorum
+            | Rejected::PromotesTooEarly => Rejection::BadChange { reason: why.to_string() },
+            Rejected::Change(_) => Rejection::BadCommand { reason: why.to_string() },
             why => Rejection::Unavailable { reason: why.to_string() },
         }
     }

@@ -24,7 +24,7 @@ impl MultiRaft {
             self.receive_heartbeats(sender, heartbeat);
         }
 
-        let responses = batch.beat_reply.as_ref().map_or(&[][..], |response| &response.groups);
+        let responses = batch.beat_response.as_ref().map_or(&[][..], |response| &response.groups);
         for (at, &GroupBeatResponse { shard, from, to, term, read_round, stamp }) in
             responses.iter().enumerate()
         {

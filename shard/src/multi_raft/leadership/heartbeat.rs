@@ -40,7 +40,7 @@ pub(crate) fn send_raft_message(
         Body::HeartbeatReply { read_round, stamp } => {
             let batch = out.heartbeats.entry(peer).or_default();
             let response =
-                batch.beat_reply.get_or_insert_with(|| BeatResponse { boot_epoch, groups: Vec::new() });
+                batch.beat_response.get_or_insert_with(|| BeatResponse { boot_epoch, groups: Vec::new() });
             response.groups.push(GroupBeatResponse { shard, from, to, term, read_round, stamp });
         }
         _ => sink.send(peer, PeerMessage::Raft { shard, epoch, message }),

@@ -299,7 +299,7 @@ impl RaftMessages for OneMessage {
 
 fn group_messages(batch: &PeerBatch) -> u64 {
     let beat = batch.beat.as_ref().map_or(0, |beat| beat.groups.len());
-    let response = batch.beat_reply.as_ref().map_or(0, |response| response.groups.len());
+    let response = batch.beat_response.as_ref().map_or(0, |response| response.groups.len());
     (beat + response + batch.messages.len()) as u64
 }
 

@@ -320,7 +320,7 @@ fn check_outcomes_match(shard: ShardId, sent: &SentCommand, executed: &[Outcome]
     let mut unmatched = executed.to_vec();
     for &outcome in &sent.outcomes {
         match outcome {
-            Outcome::Refused | Outcome::Unknown => {}
+            Outcome::Rejected | Outcome::Unknown => {}
             learned => match unmatched.iter().position(|done| *done == learned) {
                 Some(at) => {
                     unmatched.remove(at);
@@ -339,7 +339,7 @@ fn check_outcomes_match(shard: ShardId, sent: &SentCommand, executed: &[Outcome]
     if unmatched.len() <= unknown {
         return Ok(());
     }
-    let refused = sent.outcomes.contains(&Outcome::Refused);
+    let refused = sent.outcomes.contains(&Outcome::Rejected);
     let property =
         if refused && executed.len() <= sent.times { "rejected but applied" } else { "applied twice" };
     let detail = format!(
@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn rejected_command_that_is_applied_is_reported() {
         assert_eq!(
-            violated_property(&["a"], &[("a", put(1), Outcome::Refused)]),
+            violated_property(&["a"], &[("a", put(1), Outcome::Rejected)]),
             Some("rejected but applied")
         );
     }
@@ -486,7 +486,7 @@ mod tests {
     fn misrouted_command_that_is_applied_is_reported() {
         let stray = |value| Intent { is_routed_correctly: false, ..put(value) };
         assert_eq!(
-            violated_property(&["a"], &[("a", stray(1), Outcome::Refused)]),
+            violated_property(&["a"], &[("a", stray(1), Outcome::Rejected)]),
             None,
             "it may be logged if it has no effect"
         );

@@ -56,7 +56,7 @@ pub enum Outcome {
     /// The condition with this number, from 0, is the first that didn't hold.
     ConditionFailed(u32),
     /// Guaranteed not to be applied, now or later.
-    Refused,
+    Rejected,
     /// The write may or may not be applied.
     Unknown,
 }
@@ -68,12 +68,12 @@ impl Intent {
         let held = match outcome {
             Outcome::Written(_) => self.conditions.len(),
             Outcome::ConditionFailed(failed) => failed as usize,
-            Outcome::Refused | Outcome::Unknown => 0,
+            Outcome::Rejected | Outcome::Unknown => 0,
         };
         let read = |held: &Condition| (held.key, Action::Read(held.value));
         let reads = self.conditions[..held].iter().map(read);
         match outcome {
-            Outcome::Refused => Vec::new(),
+            Outcome::Rejected => Vec::new(),
             Outcome::ConditionFailed(_) => {
                 let Condition { key, value: expected, .. } = self.conditions[held];
                 reads.chain([(key, Action::CasFailed { expected })]).collect()
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn conditions_of_unknown_or_rejected_write_imply_no_reads() {
         let write = intent(&[condition(1, Some(5))], &[(2, Some(20))]);
-        assert_eq!(write.actions(Outcome::Refused), []);
+        assert_eq!(write.actions(Outcome::Rejected), []);
         assert_eq!(write.actions(Outcome::Unknown), [(2, Action::Write(Some(20)))]);
     }
 }

@@ -482,7 +482,7 @@ impl Network {
                     codec::decode(body.1.clone()).expect("a core sends valid frames");
                 let is_raft = |message: &PeerMessage| matches!(message, PeerMessage::Raft { .. });
                 let (raft, rest): (Vec<_>, Vec<_>) = whole.messages.into_iter().partition(is_raft);
-                let raft = PeerBatch { beat: whole.beat, beat_reply: whole.beat_reply, messages: raft };
+                let raft = PeerBatch { beat: whole.beat, beat_response: whole.beat_response, messages: raft };
                 let duplicate = (!raft.is_empty()).then(|| receive_any(&codec::encode(&raft)));
                 (
                     duplicate,

@@ -175,10 +175,10 @@ impl Encoder {
         {
             self.meta.beat = Some(wire_beat(beat));
         }
-        if let Some(response) = &batch.beat_reply
+        if let Some(response) = &batch.beat_response
             && self.reserve(BEAT_BYTES + response.groups.len() * BEAT_ROW_BYTES)
         {
-            self.meta.beat_reply = Some(wire_beat_reply(response));
+            self.meta.beat_response = Some(wire_beat_reply(response));
         }
         for message in batch.messages.iter() {
             self.push(message);
@@ -390,10 +390,10 @@ impl Encoder {
             Body::ReadIndexReply { context, index } => {
                 WireBody::ReadIndexReply { context: *context, index: *index }
             }
-            Body::AppendRefused { matched, stamp } => {
-                WireBody::AppendRefused { matched: *matched, stamp: follower_stamp(*stamp) }
+            Body::AppendFull { matched, stamp } => {
+                WireBody::AppendFull { matched: *matched, stamp: follower_stamp(*stamp) }
             }
-            Body::ReadIndexRefused { context } => WireBody::ReadIndexRefused { context: *context },
+            Body::ReadIndexRejected { context } => WireBody::ReadIndexRejected { context: *context },
             Body::InstallSnapshot { mark, membership, stamp } => WireBody::InstallSnapshot {
                 mark: wire_mark(*mark),
                 lists: self.membership(membership),

@@ -124,8 +124,8 @@ impl BatchGenerator {
                 },
                 stamp: self.leader_stamp(),
             },
-            13 => Body::AppendRefused { matched: self.number(), stamp: self.follower_stamp() },
-            12 => Body::ReadIndexRefused { context: self.number() },
+            13 => Body::AppendFull { matched: self.number(), stamp: self.follower_stamp() },
+            12 => Body::ReadIndexRejected { context: self.number() },
             _ => self.append(term),
         }
     }
@@ -375,7 +375,7 @@ impl BatchGenerator {
         Beat { boot_epoch: self.number(), groups }
     }
 
-    fn beat_reply(&mut self) -> BeatResponse {
+    fn beat_response(&mut self) -> BeatResponse {
         let group = |this: &mut Self| GroupBeatResponse {
             shard: this.shard(),
             from: this.id(),
@@ -391,7 +391,7 @@ impl BatchGenerator {
     fn batch(&mut self) -> PeerBatch {
         PeerBatch {
             beat: self.flag().then(|| self.beat()),
-            beat_reply: self.flag().then(|| self.beat_reply()),
+            beat_response: self.flag().then(|| self.beat_response()),
             messages: (0..self.below(12)).map(|_| self.message()).collect(),
         }
     }
@@ -491,7 +491,7 @@ fn decoding_rejects_every_bit_flip_and_truncation() {
     for seed in [3, 14, 159] {
         let mut generator = BatchGenerator::new(seed);
         let messages = (0..3).map(|_| generator.message()).collect();
-        let batch = PeerBatch { beat: Some(generator.beat()), beat_reply: None, messages };
+        let batch = PeerBatch { beat: Some(generator.beat()), beat_response: None, messages };
         let wire = flatten(&encode(&batch));
         for cut in 1..wire.len() {
             assert!(receive(&wire[..cut]).is_err(), "seed {seed} cut at {cut}");
@@ -553,7 +553,7 @@ fn oversized_batch_is_split_into_several_frames() {
     };
     let mut generator = BatchGenerator::new(77);
     let messages: Vec<_> = (0..11).map(chunk).collect();
-    let batch = PeerBatch { beat: Some(generator.beat()), beat_reply: None, messages };
+    let batch = PeerBatch { beat: Some(generator.beat()), beat_response: None, messages };
     let got = Vec::from_iter(receive(&flatten(&encode(&batch))).unwrap().into_iter().map(|got| got.replicas));
     assert_eq!(got.len(), 3);
     assert_eq!(got[0].beat, batch.beat);

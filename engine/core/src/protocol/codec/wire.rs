@@ -12,7 +12,7 @@ use rkyv::{Archive, Serialize};
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBatch {
     pub(super) beat: Option<WireBeat>,
-    pub(super) beat_reply: Option<WireBeatResponse>,
+    pub(super) beat_response: Option<WireBeatResponse>,
     pub(super) messages: Vec<WireMessage>,
     /// The lengths of all payloads, in order.
     pub(super) lens: Vec<u32>,
@@ -306,12 +306,12 @@ pub(super) enum WireBody {
         auto_leave: bool,
         stamp: WireLeaderStamp,
     },
-    ReadIndexRefused {
+    ReadIndexRejected {
         context: u64,
     },
     /// No supported release sends this. It keeps the number of the next variant.
     Retired,
-    AppendRefused {
+    AppendFull {
         matched: u64,
         stamp: WireFollowerStamp,
     },
@@ -448,7 +448,7 @@ pub(super) struct WireDescriptor {
 pin! {
     ArchivedWireBatch = 296, 8;
     ArchivedWireBeat = 120, 8;
-    ArchivedWireBeatReply = 72, 8;
+    ArchivedWireBeatResponse = 72, 8;
     ArchivedWireMark = 16, 8;
     ArchivedWireLeaderStamp = 16, 8;
     ArchivedWireFollowerStamp = 24, 8;

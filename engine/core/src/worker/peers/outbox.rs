@@ -159,11 +159,11 @@ impl PeerOutbox {
         let into = &mut queue.unencoded;
         assert!(into.beat.is_none() || batch.beat.is_none(), "one heartbeat per peer and turn");
         assert!(
-            into.beat_reply.is_none() || batch.beat_reply.is_none(),
+            into.beat_response.is_none() || batch.beat_response.is_none(),
             "one heartbeat reply per peer and turn"
         );
         into.beat = into.beat.take().or(batch.beat);
-        into.beat_reply = into.beat_reply.take().or(batch.beat_reply);
+        into.beat_response = into.beat_response.take().or(batch.beat_response);
         for message in batch.messages {
             queue.push(message);
         }

@@ -66,7 +66,7 @@ impl Clients {
         let outcome = match answer {
             Some(Response::Rejected(rejection)) => {
                 self.counts.rerouted += u64::from(is_routing_rejection(rejection));
-                Outcome::Refused
+                Outcome::Rejected
             }
             _ => {
                 self.open_until = self.open_until.max(pending.called + pending.timeout_ns + SLACK_NS);

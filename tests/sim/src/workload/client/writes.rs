@@ -235,7 +235,7 @@ impl Clients {
             {
                 Outcome::ConditionFailed(*condition)
             }
-            Some(Response::Rejected(_)) => Outcome::Refused,
+            Some(Response::Rejected(_)) => Outcome::Rejected,
             None | Some(Response::Unknown(_)) => Outcome::Unknown,
             _ => return Err(unexpected_response(pending, &answer)),
         };
@@ -251,7 +251,7 @@ impl Clients {
                 self.counts.failed_conditions += 1;
                 state.seen.remove(&intent.conditions[failed as usize].key);
             }
-            Outcome::Refused => {}
+            Outcome::Rejected => {}
             Outcome::Unknown => {
                 state.seen.retain(|key, _| !intent.changes.contains_key(key));
                 state.retry = self.random.percent(30).then(|| write.clone());

@@ -89,7 +89,7 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
         }
     }
     columns.check_fully_consumed()?;
-    if meta.beat.is_some() || meta.beat_reply.is_some() {
+    if meta.beat.is_some() || meta.beat_response.is_some() {
         return Err(CodecError::Inconsistent("only cores exchange heartbeats"));
     }
     Ok(ClientBatch { body, messages })

@@ -49,7 +49,7 @@ pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(BatchPart<'_, '
     let meta = rows.columns.meta;
     let replicas = PeerBatch {
         beat: meta.beat.as_ref().map(beat).transpose()?,
-        beat_reply: meta.beat_reply.as_ref().map(beat_reply).transpose()?,
+        beat_response: meta.beat_response.as_ref().map(beat_response).transpose()?,
         messages: Vec::new(),
     };
     let mut batch = Batch { replicas, envelopes: Vec::new() };
@@ -210,7 +210,7 @@ fn beat(wire: &ArchivedWireBeat) -> Result<Beat> {
     Ok(Beat { boot_epoch: wire.boot_epoch.to_native(), groups })
 }
 
-fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatResponse> {
+fn beat_response(wire: &ArchivedWireBeatResponse) -> Result<BeatResponse> {
     let columns =
         [&wire.from, &wire.to, &wire.terms, &wire.read_rounds, &wire.echo_ns, &wire.promise_ns, &wire.stamps];
     let rows = wire.shards.len();
