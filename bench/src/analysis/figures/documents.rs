@@ -47,7 +47,7 @@ pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)
     let mut files = vec![
         replace_blocks(root.join("README.md"), &[medians(&HEADLINE)])?,
         replace_blocks(root.join("docs/src/performance.md"), &performance)?,
-        replace_blocks(root.join("docs/src/performance-runs.md"), &appendix)?,
+        replace_blocks(root.join("bench/results/runs.md"), &appendix)?,
     ];
     let images = root.join(IMAGES);
     for series in &SERIES {
