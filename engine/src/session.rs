@@ -63,7 +63,7 @@ pub(crate) enum SessionError {
     #[error("a client sent a message that only nodes send")]
     NodeMessage,
     #[error("a client sent a response")]
-    ShardResponse,
+    UnexpectedResponse,
     #[error("a client sent more than {INFO_REQUESTS_MAX} control requests at once")]
     TooManyInfoRequests,
     #[error("a client asked for more than {LEADERS_MAX} leaders at once")]

@@ -1,10 +1,10 @@
 //! Store liveness, called *support* here: failure detection and leases without heartbeats for each group.
 //!
 //! With thousands of groups per core, most heartbeats of plain Raft would only repeat that the same core is still
-//! alive. Instead, the layer above sends one heartbeat per pair of cores (`shard/src/multi_raft/leadership/support.rs`). After
-//! each heartbeat the receiving core *supports* the sender for a while, which means that its followers will not
-//! vote against the sender's leaders. The idea is that of CockroachDB's leader fortification, except that no state
-//! is persisted for it.
+//! alive. Instead, the layer above sends one heartbeat per pair of cores
+//! (`shard/src/multi_raft/leadership/support.rs`). After each heartbeat the receiving core *supports* the sender for a
+//! while, which means that its followers will not vote against the sender's leaders. The idea is that of CockroachDB's
+//! leader fortification, except that no state is persisted for it.
 //!
 //! The layer above shares one object with all replicas on each side, so a heartbeat touches no replica:
 //!

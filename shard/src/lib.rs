@@ -49,8 +49,9 @@
 //!
 //! 1. The caller looks up the shard in a [`ShardMap`] and encodes the command ([`encode`], [`encode_put`]) together
 //!    with the range epoch from that map.
-//! 2. On the leader, [`MultiRaft::submit_write`] checks the epoch, the limits and the range, so that only valid commands
-//!    reach the log, and proposes the command. `replica/proposals.rs` remembers which request waits for which entry.
+//! 2. On the leader, [`MultiRaft::submit_write`] checks the epoch, the limits and the range, so that only valid
+//!    commands reach the log, and proposes the command. `replica/proposals.rs` remembers which request waits for which
+//!    entry.
 //! 3. [`MultiRaft::collect`] lends the entries to the [`Sink`], once for the WAL and once for each follower.
 //!    A follower acknowledges once [`MultiRaft::persisted`] has told it that its copy is durable.
 //! 4. When the entry is committed and locally durable, the replica applies it. It checks the range epoch, the range

@@ -406,7 +406,7 @@ pub(crate) fn explain(rejection: &Rejection) -> String {
         | Rejection::BadCommand { reason }
         | Rejection::Denied { reason } => reason.clone(),
         Rejection::BadChange { reason } => format!("invalid membership change: {reason}"),
-        Rejection::NotAMember { node } => format!("node {node} has no replica of the shard"),
+        Rejection::NotAMember { node } => format!("node {} has no replica of the shard", node.0),
         Rejection::Busy(reason) => reason.to_string(),
         Rejection::Merging => "the shard is being merged".into(),
         Rejection::WrongEpoch { descriptor } | Rejection::OutOfRange { descriptor } => {

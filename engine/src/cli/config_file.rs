@@ -336,7 +336,7 @@ mod tests {
             ("[store]\nkind = \"tape\"", "`lsm`"),
             ("[store]\nkind = \"lsm\"\nopen_files_max = 3", "store.open_files_max"),
             ("timeout = 3", "is not a valid duration"),
-            ("timeout = \"3 weeks\"", "\"150ms\""),
+            ("timeout = \"3 fortnights\"", "\"150ms\""),
             ("frames_in_flight = 2", "did you mean `wal.frames_in_flight`?"),
             ("[[members]]\nnode = 2\naddress = \"h:2\"\ncores = 2", "`cores` is a setting of the node"),
             ("cores = -1", "cores"),

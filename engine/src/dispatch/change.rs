@@ -34,8 +34,8 @@ pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: 
     sink.ask(Op::Meta(request.into()), deadline, on_response);
 }
 
-/// Returns the follow-up request for this response, or `None` if the response is final. Also adds the shards that result
-/// from a split or merge to the routing table.
+/// Returns the follow-up request for this response, or `None` if the response is final. Also adds the shards that
+/// result from a split or merge to the routing table.
 fn next(
     sent_request: MetaRequest,
     response: &MetaResult,

@@ -29,7 +29,8 @@ pub struct ShardConfig {
     /// The default is 32 MiB.
     pub log_bytes_max: usize,
     /// The limit on the in-memory logs of all shards of this core together. It is the core's share of the node's
-    /// budget (see `multi_raft/snapshot/log_budget.rs`), and must be at least twice `flush_log_bytes`. The default is 256 MiB.
+    /// budget (see `multi_raft/snapshot/log_budget.rs`), and must be at least twice `flush_log_bytes`. The default is
+    /// 256 MiB.
     pub core_log_bytes_max: usize,
     /// The size of one chunk of a snapshot transfer. It must be a multiple of 4096, and at most
     /// [`SNAPSHOT_PULL_BYTES_MAX`]. The default is 1 MiB.

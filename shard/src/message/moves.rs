@@ -1,4 +1,5 @@
-//! [`Move`] is the order to move a replica between nodes. `multi_raft/placement/moves.rs` describes it and carries it out.
+//! [`Move`] is the order to move a replica between nodes. `multi_raft/placement/moves.rs` describes it and carries it
+//! out.
 
 use crate::message::descriptor::{Descriptor, ReplicaRole};
 use crate::message::ids::{NodeId, ShardId};

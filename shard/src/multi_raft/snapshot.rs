@@ -9,8 +9,8 @@
 //! - `log_budget` limits the memory of all logs of a core, and decides which shard to save or truncate first.
 //! - `sender` and `receiver` are the two sides of a transfer.
 //!
-//! Each replica's own share of this state is in `crate::state::snapshot`, and `crate::state::snapshot_file` defines the format
-//! of a snapshot file. `replica/wal_snapshot.rs` stores a small snapshot in the WAL instead of a file.
+//! Each replica's own share of this state is in `crate::state::snapshot`, and `crate::state::snapshot_file` defines the
+//! format of a snapshot file. `replica/wal_snapshot.rs` stores a small snapshot in the WAL instead of a file.
 //!
 //! # A transfer
 //!

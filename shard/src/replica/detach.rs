@@ -8,8 +8,8 @@
 //! A busy shard drops its entries a few turns after applying them, so copying every entry would be wasted work.
 //! Applied entries are therefore detached only if they are still in the log at the replica's first turn in a new
 //! period, or when the replica becomes idle. A shard that is known to keep its entries detaches them immediately
-//! (`multi_raft/snapshot/log_truncation.rs`). Unapplied entries are detached when the leader is lost. None of this needs a
-//! timer or an extra turn.
+//! (`multi_raft/snapshot/log_truncation.rs`). Unapplied entries are detached when the leader is lost. None of this
+//! needs a timer or an extra turn.
 
 use floe_raft::{Mark, Nanos, Raft};
 

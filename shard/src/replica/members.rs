@@ -235,7 +235,8 @@ impl Replica {
     /// - There are learners, which get no vote requests but may be the only members left.
     /// - A change in its log, which may never be committed, decides who gets the requests.
     ///
-    /// After a split, the other members may also have to be told that the shard exists (see `multi_raft/split/child.rs`).
+    /// After a split, the other members may also have to be told that the shard exists (see
+    /// `multi_raft/split/child.rs`).
     pub(crate) fn may_have_missed_removal(&self) -> bool {
         let membership = self.raft.membership();
         let campaign_reaches_all = membership.is_voter(self.id)

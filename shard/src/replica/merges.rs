@@ -1,4 +1,5 @@
-//! How a leader serves a [`MergeRequest`], and proposes the entries of a merge. `state/merge.rs` describes the protocol.
+//! How a leader serves a [`MergeRequest`], and proposes the entries of a merge. `state/merge.rs` describes the
+//! protocol.
 
 use super::state::Replica;
 use crate::message::leader_request::LeaderResponse;

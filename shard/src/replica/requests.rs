@@ -4,8 +4,8 @@
 //! turn, or a merge is about to freeze the shard. Held commands form a FIFO queue, and new commands go behind them,
 //! so that writes keep their order.
 //!
-//! `multi_raft/facade/submit.rs` calls this code when a request arrives, and `multi_raft/facade/turn.rs` when entries are
-//! applied.
+//! `multi_raft/facade/submit.rs` calls this code when a request arrives, and `multi_raft/facade/turn.rs` when entries
+//! are applied.
 
 use super::proposals::ProposalOutcome;
 use super::reads::RoundStatus;

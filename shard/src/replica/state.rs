@@ -263,7 +263,8 @@ impl Replica {
             && (!self.leads || self.led_term == self.raft.term())
     }
 
-    /// When its timer expires. A leader has no timer, because the lists in `multi_raft/leadership/lists.rs` schedule its work.
+    /// When its timer expires. A leader has no timer, because the lists in `multi_raft/leadership/lists.rs` schedule
+    /// its work.
     pub(crate) fn timer_at(&self) -> Nanos {
         if self.is_participating() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
@@ -667,8 +668,7 @@ fn entry_after(raft: &Raft, applied: Mark, shard: ShardId) -> &Entry {
 /// Whether a transaction has locked a key of the command.
 #[inline]
 fn is_blocked_by_lock(system: &Lazy<SystemState>, payload: &[u8]) -> bool {
-    let is_blocked = system.locks.is_there() && system.locks.blocks(payload);
-    is_blocked
+    system.locks.is_there() && system.locks.blocks(payload)
 }
 
 /// Passes a command to the machine. If the machine lacks rows for it, the result is the job that fetches them.

@@ -38,8 +38,8 @@
 //!           | version or condition u64 | length u32 | reply
 //! ```
 
+mod client;
 mod expiry;
-mod session;
 #[cfg(test)]
 mod tests;
 
@@ -54,7 +54,7 @@ use floe_raft::{Index, if_planted};
 use crate::message::command::Stamp;
 use crate::message::cursor::Cursor;
 use crate::message::request::{REPLY_BYTES_MAX, Rejection, ShardResponse};
-use session::{Session, StoredResult, TableSize};
+use client::{Session, StoredResult, TableSize};
 
 /// The most bytes that the encoded sessions may take before the first [`Expiry`].
 const UNEXPIRING_BYTES_MAX: usize = 64 << 10;

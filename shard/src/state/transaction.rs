@@ -35,9 +35,10 @@
 //! | ranges whose writers a snapshot has paused | the leader's memory | `pauses` |
 //! | the age of parts and records | each replica's memory | `crate::multi_raft::transaction` |
 //!
-//! `message/command/transaction/step.rs` defines the log entries, and `apply` applies them. `message/leader_request/transaction.rs`
-//! defines the requests that need no log entry, which a replica's `Participant` serves. `leader_locks` decides what
-//! waits for what. This module re-exports the types of those entries and requests for the engine.
+//! `message/command/transaction/step.rs` defines the log entries, and `apply` applies them.
+//! `message/leader_request/transaction.rs` defines the requests that need no log entry, which a replica's `Participant`
+//! serves. `leader_locks` decides what waits for what. This module re-exports the types of those entries and requests
+//! for the engine.
 //!
 //! Invariants:
 //!

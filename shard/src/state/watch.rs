@@ -14,8 +14,8 @@
 //! | long polls that wait for a write | the leader's memory | `../parked_polls.rs` |
 //! | the memory budget and the timers | the core | `multi_raft/watch.rs` |
 //!
-//! `message/command/changes.rs` encodes the changes, and `message/leader_request/changes.rs` defines the requests. This module
-//! re-exports their types for the engine.
+//! `message/command/changes.rs` encodes the changes, and `message/leader_request/changes.rs` defines the requests. This
+//! module re-exports their types for the engine.
 //!
 //! Invariants:
 //!

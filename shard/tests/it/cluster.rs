@@ -1,6 +1,6 @@
 //! An in-memory cluster, with three nodes by default. A message takes one turn (1 ms) to arrive, and a disk write takes
-//! as long as the test specifies. Tests can also partition the network and cut a node's power. Like a real node, each uses
-//! support, promises and the fast path.
+//! as long as the test specifies. Tests can also partition the network and cut a node's power. Like a real node, each
+//! uses support, promises and the fast path.
 
 #![allow(clippy::unwrap_used, reason = "a fixture: what fails here is a failed test")]
 

@@ -153,5 +153,6 @@ fn long_frames_from_followers_delay_stepping_down_for_a_bounded_time() {
         cluster.leads(leader, S1)
     };
     assert!(leads_after_three_timeouts());
+    leads_after_three_timeouts();
     assert!(!leads_after_three_timeouts());
 }

@@ -41,7 +41,8 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
         );
         cluster.nodes[0].multi.reject_growth(false);
         cluster.nodes[0].multi.reject_proposals(None);
-        cluster.run(3_000);
+        // A core avoids leading for ten seconds after its shortage.
+        cluster.run(12_000);
         let leader = cluster.await_leader(S1);
         cluster.nodes[leader].multi.prefer_leaders([(S1, NodeId(1))].into_iter());
         cluster.run(100);

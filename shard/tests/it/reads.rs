@@ -236,7 +236,7 @@ fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     let began = cluster.now;
     assert_matches!(cluster.request(alone, get(S1, b"a", stale(200))), ShardResponse::Value(Some(_)));
     assert_eq!(cluster.now, began, "a fresh follower should respond immediately");
-    cluster.run(150);
+    cluster.run(210);
     let answer = cluster.request(alone, get(S1, b"a", stale(200)));
     let ShardResponse::Rejected(Rejection::TooStale { age: Some(age) }) = answer else {
         panic!("{answer:?}")

@@ -170,8 +170,8 @@ impl Cluster {
             Event::RemoveGuests => remove_guests(world, checkers, workload),
             Event::DiscoverPeers(node, incarnation, round) => world.discover_peers(node, incarnation, round),
             Event::MetaResponse(client, response) => self.on_response(client, Some(*response)),
-            Event::ShardResponse(client @ JOINER.., _) => self.on_response(client, None),
-            Event::ShardResponse(client, answer) => self.on_copy_response(client, answer),
+            Event::Response(client @ JOINER.., _) => self.on_response(client, None),
+            Event::Response(client, answer) => self.on_copy_response(client, answer),
             Event::RoutedRequest(client) => workload.route(world, checkers, client),
             Event::TransactionResponse(number, result) => self.on_transaction_response(number, Some(result)),
             Event::Job(number) => self.run_job(number),
@@ -344,7 +344,7 @@ impl Cluster {
         match process.cores[usize::from(core)].clients.remove(&id) {
             Some((client, class)) => {
                 let event = match class {
-                    OpClass::Shard => Event::ShardResponse(client, Some(answer)),
+                    OpClass::Shard => Event::Response(client, Some(answer)),
                     OpClass::Coordination => Event::TransactionResponse(client, answer),
                     OpClass::Meta if TRANSACTION_CLIENTS.contains(&client) => {
                         Event::TransactionResponse(client, answer)

@@ -315,7 +315,7 @@ impl RunPlan {
     /// Draws the plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let mut plan = Self::quiet(seed, 3);
+        let mut plan = Self { meta: MetaShardMode::Absent, ..Self::quiet(seed, 3) };
         let nodes = *random.pick(&[3, 3, 3, 3, 5]);
         plan.cores = vec![random.between(1, 3) as u16; nodes];
         if random.percent(20) {
@@ -674,7 +674,7 @@ impl RunPlan {
             varies_election_timeout: true,
             changes_settings_live: false,
             uses_shortcuts: true,
-            meta: MetaShardMode::Absent,
+            meta: MetaShardMode::Idle,
             splits: false,
             merges: false,
             is_combined: false,

@@ -41,7 +41,7 @@ pub(super) enum CallResult {
     Ended(Arc<Completions>, u32, Box<Response>),
     /// A plain call was sent to the wrong shard, and has to be routed again.
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
-    ShardResponse(Arc<Slot>, Box<Response>),
+    Response(Arc<Slot>, Box<Response>),
 }
 
 impl Call {
@@ -91,7 +91,7 @@ impl Call {
     pub(super) fn accepts(&self, answer: &Response) -> bool {
         match self {
             // The payload matters only if a command wants a response, and no plain one does.
-            Self::Plain(call) => Op::from(call.request.with(Bytes::new())).accepts(answer),
+            Self::Plain(call) => call.request.with(Bytes::new()).accepts(answer),
             Self::Op(request, _) => request.accepts(answer),
         }
     }
@@ -118,11 +118,11 @@ impl Call {
                     rejection @ (Rejection::WrongEpoch { .. } | Rejection::NoSuchShard { .. }),
                 ),
             ) => {
-                let request = request.with(payload.into()).into();
+                let request = request.with(payload.into());
                 CallResult::Misrouted(block, place, Box::new(Misrouted { request, deadline, rejection }))
             }
             (Self::Plain(call), answer) => CallResult::Ended(call.block, call.place, Box::new(answer)),
-            (Self::Op(_, slot), answer) => CallResult::ShardResponse(slot, Box::new(answer)),
+            (Self::Op(_, slot), answer) => CallResult::Response(slot, Box::new(answer)),
         }
     }
 }
@@ -165,7 +165,7 @@ pub(super) fn deliver(all: impl IntoIterator<Item = CallResult>) {
             }
             CallResult::Ended(block, place, answer) => block.receive(place, *answer),
             CallResult::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
-            CallResult::ShardResponse(slot, answer) => slot.answer(*answer),
+            CallResult::Response(slot, answer) => slot.answer(*answer),
         }
     }
 }

@@ -324,11 +324,11 @@ impl RequestTable {
         let mut done = Vec::with_capacity(messages.len());
         let mut messages = messages.into_iter();
         while let Some(message) = messages.next() {
-            if let [_, _, _, ClientMessage::ShardResponse { id, .. }, ..] = messages.as_slice() {
+            if let [_, _, _, ClientMessage::Response { id, .. }, ..] = messages.as_slice() {
                 self.requests.prefetch(*id);
             }
             match message {
-                ClientMessage::ShardResponse { id, answer } if self.is_success(link_id, id, &answer) => {
+                ClientMessage::Response { id, answer } if self.is_success(link_id, id, &answer) => {
                     if let Some(PendingRequest { call: Call::Plain(call), .. }) = self.remove(id) {
                         self.spare_buffers.give_back(call.payload);
                         done.push(CallResult::Succeeded(call.block, call.place, answer));
@@ -503,7 +503,7 @@ impl RequestTable {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
             let rejection = self.client_rejection().unwrap_or(Rejection::DeadlinePassed);
-            CallResult::ShardResponse(waiter.slot, Box::new(Response::Rejected(rejection)))
+            CallResult::Response(waiter.slot, Box::new(Response::Rejected(rejection)))
         })
         .collect()
     }
@@ -598,7 +598,7 @@ impl RequestTable {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| CallResult::ShardResponse(slot, Box::new(Response::Done))).collect())
+        Ok(done.into_iter().map(|slot| CallResult::Response(slot, Box::new(Response::Done))).collect())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::tls::TlsStatus;
 use floe_core::op::Envelope;
 use floe_core::op::{Op, OpClass};
 use floe_core::placement::{Change, MetaRequest};
-use floe_core::protocol::control::ContendedKey;
+use floe_core::protocol::control::{ContendedKey, LockedKey};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlRequest, ControlResponse};
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
@@ -59,7 +59,7 @@ impl ClientContext {
         let mut reads = Vec::new();
         for envelope in envelopes {
             let Envelope::Request { id, remaining_ns, op } = envelope else {
-                return Err(SessionError::ShardResponse);
+                return Err(SessionError::UnexpectedResponse);
             };
             let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
             let Some(admitted) = self.admit_or_reject(id, op, deadline) else { continue };
@@ -100,15 +100,7 @@ impl ClientContext {
             ControlRequest::Checkpoints => {
                 Ok(ControlResponse::Checkpoints(gateway.shared.cells.views.checkpoints.held(clock::now())))
             }
-            ControlRequest::LockedKeys => {
-                let mut keys =
-                    Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
-                keys.retain(|locked| permit.is_none_or(|permit| permit.may_see(&locked.key)));
-                if let Some(service) = gateway.shared.transactions.get() {
-                    service.explain_locks(&mut keys);
-                }
-                Ok(ControlResponse::LockedKeys(keys))
-            }
+            ControlRequest::LockedKeys => Ok(ControlResponse::LockedKeys(locked_keys(gateway, permit))),
             ControlRequest::ContendedKeys => {
                 Ok(ControlResponse::ContendedKeys(contended_keys(gateway, permit)))
             }
@@ -183,6 +175,16 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), PermitError> {
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Bootstrap | ControlRequest::Ranges(_) => Err(PermitError::NotACore),
     }
+}
+
+/// The node's locked keys that the client may see.
+fn locked_keys(gateway: &Gateway, permit: Option<&Permit>) -> Vec<LockedKey> {
+    let mut keys = Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
+    keys.retain(|locked| permit.is_none_or(|permit| permit.may_see(&locked.key)));
+    if let Some(service) = gateway.shared.transactions.get() {
+        service.explain_locks(&mut keys);
+    }
+    keys
 }
 
 /// Returns the most contended keys among those that the client may read.

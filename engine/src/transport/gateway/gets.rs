@@ -178,7 +178,7 @@ impl Gateway {
         let post = |PlainOp { ticket, deadline, request, unlocked, .. }, key: Bytes| {
             let request = match unlocked {
                 Some(get) => get.with(key.into()),
-                None => request.with(key).into(),
+                None => request.with(key),
             };
             self.post(session, AdmittedRequest { ticket, request, deadline });
         };

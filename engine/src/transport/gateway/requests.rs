@@ -137,13 +137,13 @@ impl ClientContext {
                     gets.push(PlainOp { ticket, deadline, request, payload: key, unlocked: Some(get) });
                     continue;
                 }
-                ClientMessage::UnlockedResponse { .. } => return Err(SessionError::ShardResponse),
+                ClientMessage::UnlockedResponse { .. } => return Err(SessionError::UnexpectedResponse),
                 ClientMessage::Request { id, remaining_ns, request, payload } => {
                     (id, remaining_ns, request.with(body.slice(payload)))
                 }
                 other => match other.into_envelope() {
                     Some(Envelope::Request { id, remaining_ns, op }) => (id, remaining_ns, op),
-                    _ => return Err(SessionError::ShardResponse),
+                    _ => return Err(SessionError::UnexpectedResponse),
                 },
             };
             // Post the short writes collected so far, so that this request cannot overtake them.

@@ -1,8 +1,8 @@
 //! [`IoFaults`]: tracks the trees whose files currently fail with I/O errors.
 //!
 //! An I/O error does not imply that the data is corrupt, so the replica is kept. It only leaves leadership and
-//! reads to other replicas (`shard/src/multi_raft/repair.rs`). Because it then rarely touches its files, a periodic *probe*
-//! detects when the error has cleared. The probe opens the SSTables that failed and writes a small file next to
+//! reads to other replicas (`shard/src/multi_raft/repair.rs`). Because it then rarely touches its files, a periodic
+//! *probe* detects when the error has cleared. The probe opens the SSTables that failed and writes a small file next to
 //! them.
 //!
 //! A bad sector also appears as an I/O error, but never clears. An SSTable therefore counts as corrupt once reading

@@ -204,8 +204,8 @@ impl MultiRaft {
         self.leadership.transfers.retire(&self.table);
     }
 
-    /// Transfers each of these shards to the node that the placement driver prefers, provided that writers will not have
-    /// to wait for it.
+    /// Transfers each of these shards to the node that the placement driver prefers, provided that writers will not
+    /// have to wait for it.
     pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
         self.leadership.transfers.preferred.extend(preferred);
     }

@@ -108,7 +108,8 @@ fn absorb(
     if_planted!(Bug::VersionsNotRaised => version = 0);
     left_system.ownership.raise_versions(at.index, version);
     // The merged shard ends where the right one did, so it inherits the guard for that boundary. The value must not be
-    // 0, which means "never merged": a later split would then not guard its new boundary (`multi_raft/split/parent.rs`).
+    // 0, which means "never merged": a later split would then not guard its new boundary
+    // (`multi_raft/split/parent.rs`).
     left_system.ownership.absorb_fence_epoch = right_system.ownership.absorb_fence_epoch.max(1);
     if_planted!(Bug::SessionsNotAbsorbed => right_system = Default::default());
     left_system.sessions.absorb(at.index, right_system.sessions);

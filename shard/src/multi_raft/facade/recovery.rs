@@ -1,4 +1,5 @@
-//! Builds a replica's report for a recovery, and carries out the orders. `message/ownership/recovery.rs` describes both.
+//! Builds a replica's report for a recovery, and carries out the orders. `message/ownership/recovery.rs` describes
+//! both.
 
 use crate::message::descriptor::{Descriptor, KeyRange};
 use crate::message::ids::NodeId;

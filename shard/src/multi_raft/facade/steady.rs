@@ -4,8 +4,8 @@
 //! general path, a put visits its three replicas 14 times. The fast path needs six visits, and each does less:
 //!
 //! - A replica is steady if its last step left nothing to do but replication. Any input other than a write, an append
-//!   or an acknowledgement clears that flag ([`ReplicaTable::enqueue`](crate::replica::table::ReplicaTable::enqueue)), so a
-//!   steady step does not have to check for elections, membership changes, splits and so on.
+//!   or an acknowledgement clears that flag ([`ReplicaTable::enqueue`](crate::replica::table::ReplicaTable::enqueue)),
+//!   so a steady step does not have to check for elections, membership changes, splits and so on.
 //! - A steady replica is stepped as soon as it receives a message, while it is in the CPU cache. Only a leader with new
 //!   writes waits in the ready queue, so that it can batch them.
 //! - A follower builds its acknowledgement when it writes the entries. The message waits in `HeldAck` until that WAL

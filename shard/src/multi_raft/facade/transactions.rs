@@ -1,5 +1,5 @@
-//! The shortcuts of transactions that concern a whole core: deferred cleanups (`state/transaction/decisions.rs`), and the
-//! notes that let transactions read published views (`state/transaction/history.rs`).
+//! The shortcuts of transactions that concern a whole core: deferred cleanups (`state/transaction/decisions.rs`), and
+//! the notes that let transactions read published views (`state/transaction/history.rs`).
 
 use super::MultiRaft;
 use crate::message::command::transaction::TransactionId;

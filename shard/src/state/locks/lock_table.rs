@@ -299,10 +299,7 @@ impl LockTable {
     /// Looks up a transaction at a witness. The key must match too, because after a merge the shard may have the part
     /// or the record of the former neighbor, which has the same id.
     pub(crate) fn status(&self, id: TransactionId, key: &SmallBytes) -> WitnessStatus {
-        let is_at_key = |record: &CommitRecord| {
-            let has_key = record.key == *key;
-            has_key
-        };
+        let is_at_key = |record: &CommitRecord| record.key == *key;
         if self.records.get(&id).is_some_and(is_at_key) {
             WitnessStatus::Committed
         } else if self.staged.get(&id).is_some_and(|staged| is_at_key(&staged.record)) {

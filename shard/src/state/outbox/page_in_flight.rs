@@ -1,4 +1,5 @@
-//! [`PageInFlight`] is a transaction's read whose rows a job is loading. `state/transaction/page.rs` starts and finishes it.
+//! [`PageInFlight`] is a transaction's read whose rows a job is loading. `state/transaction/page.rs` starts and
+//! finishes it.
 
 use crate::machine::job::JobResult;
 use crate::message::command::transaction::Token;

@@ -1,8 +1,8 @@
 //! [`CoreHealth`] says how well a core can do a leader's work. Each core announces its own in its
 //! heartbeats.
 //!
-//! A core that keeps rejecting writes transfers its leaderships to healthier cores (`multi_raft/leadership/transfers.rs`). Three
-//! rules keep leaderships from moving back and forth:
+//! A core that keeps rejecting writes transfers its leaderships to healthier cores
+//! (`multi_raft/leadership/transfers.rs`). Three rules keep leaderships from moving back and forth:
 //!
 //! - A leadership moves only to a core that is strictly healthier, so it stays in place if all cores are equally
 //!   full.

@@ -1,4 +1,5 @@
-//! [`Incoming`] is the snapshot that a follower is receiving. `multi_raft/snapshot/receiver.rs` moves it through its states.
+//! [`Incoming`] is the snapshot that a follower is receiving. `multi_raft/snapshot/receiver.rs` moves it through its
+//! states.
 
 use super::download::{Download, Received};
 use crate::message::ids::NodeId;

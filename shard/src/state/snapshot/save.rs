@@ -1,4 +1,5 @@
-//! [`SaveState`] tracks the saving of one replica's snapshots. `multi_raft/snapshot/schedule.rs` decides when they start.
+//! [`SaveState`] tracks the saving of one replica's snapshots. `multi_raft/snapshot/schedule.rs` decides when they
+//! start.
 
 use crate::machine::Export;
 use bytes::Bytes;

@@ -35,7 +35,8 @@ pub struct Node {
     /// For each shard whose replica was destroyed, the lowest replica id that may still be created here.
     pub tombstones: BTreeMap<ShardId, u64>,
     saved: Vec<SavedSnapshot>,
-    /// The shards whose complete Raft state was written (`Record::ShardReset`), in the order in which that became durable.
+    /// The shards whose complete Raft state was written (`Record::ShardReset`), in the order in which that became
+    /// durable.
     pub resets: Vec<ShardId>,
     /// While this is set, saving a snapshot does not complete.
     pub snapshots_stuck: bool,

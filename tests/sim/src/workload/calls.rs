@@ -53,7 +53,7 @@ pub(crate) fn send_copy(world: &mut World, client: ClientId, node: usize, call: 
     if let (Some(_), Some(process)) = (call.request.view(), process)
         && let Some(answer) = process.cells.read(&call.request, || clock.local(world.queue.now()))
     {
-        return world.queue.after(0, Event::ShardResponse(client, Some(answer)));
+        return world.queue.after(0, Event::Response(client, Some(answer)));
     }
     let view = match &call.request {
         // A page of a view that another node holds must be read by that node.

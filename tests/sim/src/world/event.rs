@@ -30,7 +30,7 @@ pub enum Event {
     /// A client begins its next operation.
     Client(ClientId),
     /// A client receives a response, or `None` if the node that it asked has died.
-    ShardResponse(ClientId, Option<Response>),
+    Response(ClientId, Option<Response>),
     /// The response to a meta request reaches its sender.
     MetaResponse(ClientId, Box<MetaResult>),
     /// The response to a transaction's request reaches the transaction.

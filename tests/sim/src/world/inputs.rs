@@ -61,7 +61,7 @@ impl World {
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {
             let rejection = Rejection::Unavailable { reason: "nobody is there".to_owned() };
-            return self.queue.after(MS, Event::ShardResponse(client, Some(Response::Rejected(rejection))));
+            return self.queue.after(MS, Event::Response(client, Some(Response::Rejected(rejection))));
         };
         let core = request.shard().core(process.cores.len() as u16);
         let state = &mut process.cores[usize::from(core)];

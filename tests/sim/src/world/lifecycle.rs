@@ -40,7 +40,7 @@ impl World {
         self.rare_events.compacted_bytes += process.compacted_bytes();
         for (client, _) in process.cores.into_iter().flat_map(|core| core.clients.into_values()) {
             let after = self.random.between(MS, 50 * MS);
-            self.queue.after(after, Event::ShardResponse(client, None));
+            self.queue.after(after, Event::Response(client, None));
         }
         // A dead process has its sockets closed at once, but peers notice a power failure only after a timeout.
         let notice_ns = match crash {
@@ -75,7 +75,7 @@ impl World {
                 {
                     let reason = "the core has stopped".to_owned();
                     let rejection = Response::Rejected(Rejection::Unavailable { reason });
-                    self.queue.after(5 * US, Event::ShardResponse(client, Some(rejection)));
+                    self.queue.after(5 * US, Event::Response(client, Some(rejection)));
                 }
             }
         }

@@ -140,7 +140,7 @@ impl<'a> Columns<'a> {
                 remaining_ns: remaining_ns.to_native(),
                 op: self.request(request)?,
             },
-            ArchivedWireMessage::ShardResponse { id, answer } => Envelope::Response {
+            ArchivedWireMessage::Response { id, answer } => Envelope::Response {
                 id: id.to_native(),
                 class: OpClass::Shard,
                 response: self.answer(answer)?,
@@ -189,7 +189,7 @@ impl<'a> Columns<'a> {
             Row::ShortRequests(_) | Row::ShortResponses(_) => {
                 return Err(CodecError::Inconsistent("only clients and gateways exchange these rows"));
             }
-            Row::Request { .. } | Row::ShardResponse { .. } => unreachable!("`envelope` decodes these rows"),
+            Row::Request { .. } | Row::Response { .. } => unreachable!("`envelope` decodes these rows"),
         })
     }
 

@@ -201,7 +201,7 @@ impl Encoder {
                     WireMessage::Request { id, unused: 0, remaining_ns, request: self.request(op) }
                 }
                 Envelope::Response { id, ref response, .. } => {
-                    WireMessage::ShardResponse { id, answer: self.answer(response) }
+                    WireMessage::Response { id, answer: self.answer(response) }
                 }
             };
             self.meta.messages.push(row);

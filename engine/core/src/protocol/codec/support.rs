@@ -1,6 +1,6 @@
 //! Encodes the heartbeats between cores and their responses, with which cores promise each other *support* (store
-//! liveness; see `shard/src/multi_raft/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive. The
-//! archived layouts are part of the protocol.
+//! liveness; see `shard/src/multi_raft/leadership/support.rs`). Each frame has kind 4 and contains one rkyv archive.
+//! The archived layouts are part of the protocol.
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;

@@ -118,7 +118,7 @@ pub(super) enum WireMessage {
     SnapshotChunk { route: WireRoute, generation: u64, offset: u64 },
     // `unused` is 0, and receivers ignore it.
     Request { id: u64, unused: u64, remaining_ns: u64, request: WireRequest },
-    ShardResponse { id: u64, answer: WireResponse },
+    Response { id: u64, answer: WireResponse },
     Placement { route: WireRoute, descriptor: WireDescriptor },
     ShortRows(Vec<ShortRow>),
     ShortRequests(Vec<ShortRequest>),

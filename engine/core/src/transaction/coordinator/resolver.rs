@@ -7,7 +7,8 @@
 //! exists.
 //!
 //! In a commit in one round, a part's *witness* is the key to which `CheckStatus` is sent for it. A *receipt* is the
-//! commit record that a part other than the primary's leaves there. `shard/src/state/locks/lock_table.rs` explains both.
+//! commit record that a part other than the primary's leaves there. `shard/src/state/locks/lock_table.rs` explains
+//! both.
 //!
 //! Invariants:
 //!

@@ -44,8 +44,8 @@ impl<'a> WindowedSender<'a> {
         responses
     }
 
-    /// Passes each response to `take` with the position of its call, in any order. A request that is rejected as busy is
-    /// retried as long as other requests get through.
+    /// Passes each response to `take` with the position of its call, in any order. A request that is rejected as busy
+    /// is retried as long as other requests get through.
     pub(super) async fn send_each(
         &mut self,
         calls: Vec<LeaderCall>,

@@ -95,8 +95,8 @@ impl BudgetShare {
         let buffer_bytes = limit(&node_budgets.watch_buffers, &mut self.watch_buffers, used, part) as usize;
         cx.multi.limit_watches(WatchLimits { buffer_bytes, ..self.watch });
 
-        // A core starts to free log memory at half of its limit (`shard/src/multi_raft/snapshot/log_budget.rs`). Doubling the
-        // usage makes the claim reach the full part at that point.
+        // A core starts to free log memory at half of its limit (`shard/src/multi_raft/snapshot/log_budget.rs`).
+        // Doubling the usage makes the claim reach the full part at that point.
         let used = 2 * cx.multi.log_bytes() as u64;
         let part = cx.config.shard.core_log_bytes_max as u64;
         let borrowed = limit(&node_budgets.log_memory, &mut self.log_memory, used, part) - part;

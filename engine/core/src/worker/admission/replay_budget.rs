@@ -1,9 +1,9 @@
 //! [`ReplayBudget`] keeps the Raft log that a restart would replay within `log_memory_bytes`.
 //!
 //! A running shard with files drops its entries from memory once they are applied and replicated. A start after a crash
-//! loads all those that no snapshot covers. Each shard limits its own (`shard/src/multi_raft/snapshot/schedule.rs`), but never to
-//! less than 4 MiB, so thousands of shards and a long WAL could still exhaust the memory of every start. The core
-//! therefore adds them up, and saves the shards with the most while the sum is too high.
+//! loads all those that no snapshot covers. Each shard limits its own (`shard/src/multi_raft/snapshot/schedule.rs`),
+//! but never to less than 4 MiB, so thousands of shards and a long WAL could still exhaust the memory of every start.
+//! The core therefore adds them up, and saves the shards with the most while the sum is too high.
 
 use floe_raft::Nanos;
 use floe_shard::MultiRaft;

@@ -1,8 +1,8 @@
 //! Detects a WAL disk that has stopped responding.
 //!
 //! The watch has a timeout. If an operation has been outstanding for half of it, the disk is *stalled*, and the core
-//! checks whether other nodes could take over its leaderships (`shard/src/multi_raft/leadership/stall.rs`). After the full
-//! timeout the disk is *stuck*, and an error is logged.
+//! checks whether other nodes could take over its leaderships (`shard/src/multi_raft/leadership/stall.rs`). After the
+//! full timeout the disk is *stuck*, and an error is logged.
 //!
 //! Three rules prevent false alarms:
 //!

@@ -1,9 +1,9 @@
 //! Moves a core's leaderships to healthier nodes while the node's file calls hang or keep failing.
 //!
 //! The core then counts as congested, and so transfers its leaderships only to cores that do not
-//! (`shard/src/state/peer_cores/health.rs`). A stall that all nodes share needs more care, because idle nodes don't notice
-//! it. For example, a leader's read hangs when a storage network fails. Its followers look healthy, but could not make
-//! their votes durable.
+//! (`shard/src/state/peer_cores/health.rs`). A stall that all nodes share needs more care, because idle nodes don't
+//! notice it. For example, a leader's read hangs when a storage network fails. Its followers look healthy, but could
+//! not make their votes durable.
 //!
 //! The core therefore first writes an empty entry, and yields only once its own WAL has proved to work. If that hangs
 //! too, the rules for a stalled WAL apply, which test the followers' disks (`disk_watch.rs`).

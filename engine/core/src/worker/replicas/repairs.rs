@@ -1,5 +1,5 @@
-//! A core's part in the repair of corrupt replicas (`shard/src/multi_raft/repair.rs`). It sends their messages, logs what
-//! happens, and routes reads to healthy replicas.
+//! A core's part in the repair of corrupt replicas (`shard/src/multi_raft/repair.rs`). It sends their messages, logs
+//! what happens, and routes reads to healthy replicas.
 
 use crate::metrics::{add, set};
 use crate::op::{Op, Response};

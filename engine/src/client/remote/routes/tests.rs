@@ -28,7 +28,7 @@ fn plain(request: PlainRequest) -> Call {
 }
 
 fn boxed_op(request: PlainRequest) -> Call {
-    Call::Op(Box::new(request.with("p".into()).into()), Slot::new())
+    Call::Op(Box::new(request.with("p".into())), Slot::new())
 }
 
 /// Creates a table with two connections, and one request that was sent on the first at second 100. The second
@@ -84,7 +84,7 @@ fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     let full = || LinkError::Dial(DialError::Refused(RejectionCode::ManyClients, "too many clients".into()));
     assert!(table.down(0, full()).is_empty());
     table.start(boxed_op(WRITE), 100 * SEC);
-    let CallResult::ShardResponse(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
+    let CallResult::Response(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
     assert_eq!(*answer, Response::Rejected(Rejection::Unavailable { reason: full().to_string() }));
 }
 
@@ -102,7 +102,7 @@ fn rejection_by_a_stopping_node_stays_retryable() {
 /// completes.
 fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainResponse) -> Vec<CallResult> {
     let id = table.requests.ids_of(|_| true)[0];
-    table.on_answers(link_id, vec![ClientMessage::ShardResponse { id, answer }])
+    table.on_answers(link_id, vec![ClientMessage::Response { id, answer }])
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn misrouted_plain_call_is_returned_with_its_request_and_deadline() {
     else {
         panic!("the call was not handed back for rerouting")
     };
-    assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()).into(), Nanos::MAX));
+    assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()), Nanos::MAX));
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn response_without_a_lock_completes_only_a_transaction_get() {
         let id = table.requests.ids_of(|_| true)[0];
         let answer = || vec![ClientMessage::UnlockedResponse { id, row: None, age_ns: 7 }];
         assert!(table.on_answers(1, answer()).is_empty(), "it was not sent on that connection");
-        let CallResult::ShardResponse(_, response) = table.on_answers(0, answer()).remove(0) else {
+        let CallResult::Response(_, response) = table.on_answers(0, answer()).remove(0) else {
             panic!("no answer")
         };
         assert_eq!(*response, expected);

@@ -29,7 +29,7 @@ pub enum ClientMessage {
         request: PlainRequest,
         payload: Range<usize>,
     },
-    ShardResponse {
+    Response {
         id: u64,
         answer: PlainResponse,
     },
@@ -55,7 +55,7 @@ impl ClientMessage {
     pub fn into_envelope(self) -> Option<Envelope> {
         match self {
             Self::Request { .. } | Self::UnlockedGet { .. } | Self::UnlockedResponse { .. } => None,
-            Self::ShardResponse { id, answer } => {
+            Self::Response { id, answer } => {
                 Some(Envelope::Response { id, class: OpClass::Shard, response: answer.into() })
             }
             Self::Other(message) => Some(*message),
@@ -153,7 +153,7 @@ impl Columns<'_> {
                 return Ok(unlocked(Some(Versioned { version, value }), age_us.to_native()));
             }
         };
-        Ok(ClientMessage::ShardResponse { id, answer })
+        Ok(ClientMessage::Response { id, answer })
     }
 
     #[inline]
@@ -168,9 +168,9 @@ impl Columns<'_> {
                     return Ok(ClientMessage::Request { id, remaining_ns, request, payload });
                 }
             }
-            ArchivedWireMessage::ShardResponse { id, answer } => {
+            ArchivedWireMessage::Response { id, answer } => {
                 if let Some(answer) = self.plain_answer(answer)? {
-                    return Ok(ClientMessage::ShardResponse { id: id.to_native(), answer });
+                    return Ok(ClientMessage::Response { id: id.to_native(), answer });
                 }
             }
             _ => {}

@@ -115,7 +115,7 @@ fn transaction_gets_and_their_responses_round_trip_between_plain_messages() {
         ClientMessage::UnlockedGet { id: 1, remaining_ns: 5_000, get: decoded, key },
         ClientMessage::UnlockedResponse { id: 3, row: Some(row), age_ns: 1_000 },
         ClientMessage::UnlockedResponse { id: 4, row: None, age_ns: 4_294_967_295_000 },
-        ClientMessage::ShardResponse { id: 5, answer: PlainResponse::Value(Some(plain)) },
+        ClientMessage::Response { id: 5, answer: PlainResponse::Value(Some(plain)) },
     ] = &batch.messages[..]
     else {
         panic!("{:?}", batch.messages)

@@ -1,9 +1,9 @@
 //! Feeds the input's records to the cluster, and tracks how far the import is guaranteed to have got.
 //!
 //! Rows are batched per shard (`lanes.rs`). Rows with the same key keep their order, so the last one wins, but
-//! different shards acknowledge their rows in any order. The saved progress (the *resume point*) is therefore the longest
-//! prefix of the file in which every row has been acknowledged or counted as bad. For example, if rows 1, 2 and 4
-//! are acknowledged, the resume point is after row 2, and a resumed import writes row 4 again.
+//! different shards acknowledge their rows in any order. The saved progress (the *resume point*) is therefore the
+//! longest prefix of the file in which every row has been acknowledged or counted as bad. For example, if rows 1, 2 and
+//! 4 are acknowledged, the resume point is after row 2, and a resumed import writes row 4 again.
 
 use super::duplicates::DuplicateCounter;
 use super::lanes::{Lanes, WriteFailure};
