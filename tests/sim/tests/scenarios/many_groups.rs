@@ -2,7 +2,7 @@
 //! not cause a burst of elections.
 
 use floe_sim::cluster::Cluster;
-use floe_sim::plan::RunPlan;
+use floe_sim::plan::{MetaShardMode, RunPlan};
 use floe_sim::world::clock::{MS, SEC};
 use floe_sim::world::disk::Crash;
 use floe_sim::world::network::SentStats;
@@ -10,7 +10,8 @@ use floe_sim::world::network::SentStats;
 const GROUPS: u32 = 10_000;
 
 fn plan() -> RunPlan {
-    let mut plan = RunPlan::quiet(1, 3);
+    // A meta shard is never idle, and its reports would be counted as traffic.
+    let mut plan = RunPlan { meta: MetaShardMode::Absent, ..RunPlan::quiet(1, 3) };
     plan.shards = GROUPS;
     plan.load.clients = 0;
     plan.shard.quiet_after_ns = 200 * MS;

@@ -57,6 +57,8 @@ pub(crate) fn set_seat_in(
 fn learner_that_was_never_reached_is_not_promoted() {
     on_seeds(4, |cluster| {
         load(cluster, 100)?;
+        // The meta shard is bootstrapped only while all founders are up.
+        cluster.run_for(3 * SEC)?;
         let founders = cluster.world.descriptor(shard(cluster));
         let absent = (1..=4).find(|node| founders.replica_on(NodeId(*node)).is_none());
         let absent = absent.expect("one of four is no founder");

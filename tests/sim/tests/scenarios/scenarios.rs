@@ -217,7 +217,9 @@ fn writes_continue_while_the_leaders_disk_is_stuck() {
 /// Individual disk writes take longer than an election timeout, but others complete in the meantime.
 #[test]
 fn slow_but_responsive_disk_causes_no_election() {
-    on_seeds(3, |cluster| {
+    // A placement driver would transfer the leaderships of a slow node, and those count as elections.
+    let plan = |seed| RunPlan { meta: floe_sim::plan::MetaShardMode::Absent, ..RunPlan::quiet(seed, 3) };
+    on_plans(plan, |cluster| {
         load(cluster, 200)?;
         let shard = cluster.world.shards[0].shard;
         let leader = cluster.world.leader(shard).expect("the shard has a leader");

@@ -20,8 +20,12 @@ fn plan(seed: u64) -> RunPlan {
     plan
 }
 
+/// The number of shards that each node leads, without the meta shard.
 fn leader_counts(cluster: &Cluster) -> Vec<usize> {
-    cluster.world.multi_rafts().map(|(_, multi)| multi.leaders()).collect()
+    let shards = &cluster.world.shards;
+    Vec::from_fn(3, |node| {
+        shards.iter().filter(|place| cluster.world.leader(place.shard) == Some(node)).count()
+    })
 }
 
 fn await_balanced_leaders(cluster: &mut Cluster) -> Result<(), Violation> {
@@ -48,6 +52,8 @@ fn stall_of_all_disks_causes_no_election_and_no_unknown_outcome() {
     on_plans(plan, |cluster| {
         load(cluster, 200)?;
         assert_eq!(leader_counts(cluster), [16; 3], "a new cluster starts balanced");
+        // Let the meta shard elect its first leader.
+        cluster.run_for(3 * SEC)?;
         let elections = cluster.checkers.safety.elections;
         for (first, duration_ns) in [(500, 350 * MS), (510, SEC), (520, 5 * SEC), (530, 7 * SEC)] {
             // Let the disks recover at slightly different times.
