@@ -122,7 +122,7 @@ fn initial_policy(config: &Config, listens: bool, founding: &Founding, machine: 
         // may also rely on having a single shard.
         0 => policy.set_split_bytes(Some(0)),
         _ => {
-            policy = Policy::new(Balance::Off, founding.replication);
+            policy = Policy::new(Balance::RepairOnly, founding.replication);
             policy.balance_after_split = true;
         }
     }

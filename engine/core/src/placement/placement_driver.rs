@@ -531,7 +531,7 @@ impl PlacementDriver {
             Change::Evict(node) => Ok(set_member_state(draft, node, MemberState::Evicting)?),
             Change::Admit(node) => Ok(set_member_state(draft, node, MemberState::Active)?),
             Change::Policy(ref policy) => {
-                let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
+                let balance_after_split = policy.balance_after_split && policy.balance == Balance::RepairOnly;
                 policy.validate()?;
                 let mut policy = Policy { balance_after_split, ..policy.clone() };
                 policy.inherit_split_size(&draft.policy, &self.directory);

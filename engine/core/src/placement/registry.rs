@@ -25,11 +25,11 @@ use std::time::Duration;
 /// executed in every mode.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Balance {
-    /// Replicas are not moved automatically. This is the default for a cluster that was bootstrapped from a list of
-    /// members, but see [`Policy::balance_after_split`].
+    /// Replicas are not moved automatically.
     Off,
     /// Replicas on dead nodes are replaced, under-replicated shards get more replicas, and voters are spread over
-    /// zones.
+    /// zones. This is the default for a cluster that was bootstrapped from a list of members, but see
+    /// [`Policy::balance_after_split`].
     RepairOnly,
     /// Like `RepairOnly`, and in addition the load is balanced across nodes. This is the default for a cluster that
     /// grew from a single node.
@@ -87,8 +87,8 @@ pub struct Policy {
     /// that grows from a single node, and 0 otherwise.
     pub split_load: u32,
     /// Whether `balance` changes to [`Balance::Full`] at the first automatic split. It is set in a new cluster that
-    /// is bootstrapped from a list of members, and is cleared whenever `balance` is set to anything but `Off`.
-    /// While it is set, voters are spread over zones even though `balance` is `Off`.
+    /// is bootstrapped from a list of members, and is cleared whenever `balance` is set to anything but
+    /// `RepairOnly`.
     pub balance_after_split: bool,
     /// The split size that the cluster has chosen, or 0 (see `split_size.rs`).
     // A registry that was stored without this field has zeroed padding in its place.
@@ -298,6 +298,7 @@ impl Registry {
         decode_with_magic(MAGIC, bytes)
             .filter(|registry: &Self| registry.cluster_version <= ClusterVersion::NEWEST)
             .or_else(|| upgrade::decode_registry(bytes))
+            .map(upgrade::repair_by_default)
     }
 
     pub fn encode(&self) -> Bytes {

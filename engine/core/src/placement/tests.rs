@@ -408,7 +408,7 @@ fn pin_creates_boundaries_places_voters_and_prevents_splits() {
 #[test]
 fn balance_after_split_starts_with_first_automatic_split() {
     let mut cluster = TestCluster::new(1, &[""; 3]);
-    cluster.registry.policy = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 1) };
+    cluster.registry.policy = Policy { balance_after_split: true, ..Policy::new(Balance::RepairOnly, 1) };
     cluster.run(5);
     let manual_split =
         MetaRequest::SplitAt(Some(cluster.registry.version), vec![b"b".to_vec(), b"c".to_vec()]);

@@ -1,8 +1,7 @@
 //! Spreads a shard's voters over nodes that share as few labels as possible. A node's first label is its *zone*.
 //!
 //! The initial replicas are placed by node number, because every founder must compute the same shards at each start
-//! without knowing the others' labels. They are therefore spread afterwards, in every balancing mode unless the
-//! operator has explicitly chosen `off`.
+//! without knowing the others' labels. They are therefore spread afterwards, in every balancing mode but `off`.
 
 use super::{Hindrance, Host, Need, Planner, new_move};
 use crate::placement::directory::Listing;
@@ -14,7 +13,7 @@ impl Planner<'_> {
     /// Returns a move that separates two voters that share a label. If there is none, reports a problem when one
     /// zone holds a majority of the voters although it would not have to.
     pub(super) fn fix_labels(&self, shard: &Listing) -> Need {
-        let is_off = self.balance(shard) == Balance::Off && !self.registry.policy.balance_after_split;
+        let is_off = self.balance(shard) == Balance::Off;
         let silent = shard.voters().find(|&node| !self.is_up(node));
         if !is_off
             && silent.is_none()

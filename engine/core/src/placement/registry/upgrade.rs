@@ -13,6 +13,15 @@ use floe_shard::archive::decode_with_magic;
 use rkyv::{Archive, Deserialize};
 use std::time::Duration;
 
+/// Before release 0.7, a cluster from a list of members started in the mode `Off`. The flag shows that no operator has
+/// chosen that mode.
+pub(super) fn repair_by_default(mut registry: Registry) -> Registry {
+    if registry.policy.balance_after_split {
+        registry.policy.balance = registry.policy.balance.max(super::Balance::RepairOnly);
+    }
+    registry
+}
+
 /// Decodes a registry from before cluster version 0.4.
 pub(crate) fn decode_registry(bytes: &[u8]) -> Option<Registry> {
     decode_with_magic(b"floemet3", bytes)

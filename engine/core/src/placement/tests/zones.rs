@@ -16,8 +16,9 @@ fn founders(per_zone: u64, policy: Policy) -> TestCluster {
 
 #[test]
 fn voters_spread_over_zones_without_full_balance() {
-    let default_policy = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 3) };
-    for policy in [default_policy, Policy::new(Balance::RepairOnly, 3)] {
+    let of_0_6 = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 3) };
+    let upgraded = crate::placement::Registry::decode(&founders(2, of_0_6).registry.encode()).unwrap().policy;
+    for policy in [upgraded, Policy::new(Balance::RepairOnly, 3)] {
         let mut cluster = founders(2, policy);
         let status = cluster.run(60);
         for shard in &cluster.shards {
