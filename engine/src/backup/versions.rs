@@ -2,9 +2,12 @@
 //! stale `if_version` condition succeed.
 //!
 //! The remembered version may come from the backup, from a later write to the source, or from another cluster
-//! restored from the same backup. None of those clusters can be asked. The restore therefore jumps far beyond the
-//! backup's highest version, plus one for each microsecond since the backup was taken. Versions stay below 2^53, so
-//! a JSON number can represent them exactly.
+//! restored from the same backup. None of those clusters can be asked, and the clock is all that they share. A restore
+//! therefore continues from the current time in microseconds, as a recovery does. No shard assigns a million versions
+//! per second, so none overtakes the clock.
+//!
+//! If the backup's versions are already ahead of the clock, the restore jumps far beyond them instead, plus one for
+//! each microsecond since the backup was taken. Versions stay below 2^53, so a JSON number can represent them exactly.
 
 use super::manifest::Manifest;
 use super::{BackupError, Reporter};
@@ -32,7 +35,7 @@ pub(super) fn raise(
     let age_us =
         manifest.taken_at.map_or(0, |seconds| now_us.saturating_sub(seconds.saturating_mul(1_000_000)));
     let highest = manifest.files.iter().map(|file| file.version_max).max().unwrap_or(0);
-    let floor = now_us.max(highest.saturating_add(VERSION_JUMP + age_us));
+    let floor = if highest < now_us { now_us } else { highest.saturating_add(VERSION_JUMP + age_us) };
     let mut next = range.start.clone();
     // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
     match reporter.retry(|| client.record_versions(floor).wait()) {

@@ -11,8 +11,8 @@
 //! | versions, by a recovery | the plan's `number` | the versions of the meta shard, which its leader raises |
 //! | versions, by a restore | the versions of the meta shard | |
 //!
-//! The survivors may have been cut off from the meta shard during a restore, and so have no record of it. A restore
-//! normally takes its versions from the wall clock, so a recovery never continues below the wall clock either.
+//! The survivors may have been cut off from the meta shard during a restore, and so have no record of it. Both
+//! therefore take their versions from the wall clock, and skip beyond it only if the known versions already have.
 
 use floe_raft::{Nanos, if_planted};
 use floe_shard::Descriptor;
@@ -23,7 +23,7 @@ use crate::placement::registry::Registry;
 
 /// A recovery skips at least this many shard ids.
 const SHARDS_AHEAD: u64 = 50_000;
-/// A recovery skips at least this many versions.
+/// A recovery skips at least this many versions if it cannot continue from the clock.
 pub(crate) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
 /// Epochs continue from this multiple of the next shard id, so that recording one number covers both.
 const EPOCHS_PER_SHARD_ID: u64 = 100;
@@ -51,7 +51,11 @@ impl Floors {
     pub fn after(survivors: Self, registry: &Registry, stored: &StoredPlan, wall: Nanos) -> Self {
         let highest_shard = survivors.shard.max(registry.next_shard).max(stored.next_shard);
         let shard = skip_ahead(highest_shard.max(survivors.epoch / EPOCHS_PER_SHARD_ID), SHARDS_AHEAD);
-        let mut version = skip_ahead(survivors.version.max(stored.number), VERSIONS_AHEAD).max(wall / 1000);
+        let highest_version = survivors.version.max(stored.number);
+        let wall_us = wall / 1000;
+        // A clock below `VERSIONS_AHEAD` has not been set.
+        let is_clock_ahead = wall_us > highest_version.max(VERSIONS_AHEAD);
+        let mut version = if is_clock_ahead { wall_us } else { skip_ahead(highest_version, VERSIONS_AHEAD) };
         if_planted!(Bug::VersionsReused => version = 0);
         if_planted!(Bug::JumpFromSurvivorsOnly => version = skip_ahead(survivors.version, VERSIONS_AHEAD));
         Self { shard, version, epoch: shard * EPOCHS_PER_SHARD_ID }
