@@ -29,11 +29,6 @@ pub struct RecordPosition {
     pub hash: u64,
 }
 
-/// Compressed data that cannot be decompressed, or that fails its checksum.
-#[derive(Debug, thiserror::Error)]
-#[error("its compressed data is corrupt or truncated ({0})")]
-pub struct CorruptCompressedData(pub std::io::Error);
-
 /// How the text is divided into records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
@@ -262,12 +257,6 @@ fn strip_bom(text: &[u8]) -> &[u8] {
 }
 
 fn unreadable(error: std::io::Error) -> String {
-    if error.get_ref().is_some_and(|cause| cause.is::<CorruptCompressedData>()) {
-        return format!(
-            "reading the file: {error}\n  rows that were already imported may be wrong, in keys and values: import an \
-             intact copy, and look for keys that it doesn't have"
-        );
-    }
     format!("reading the file: {error}")
 }
 

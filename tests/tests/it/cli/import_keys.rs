@@ -11,7 +11,7 @@ fn import_reports_the_number_of_duplicate_keys() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let file = dir.path().join("rain.csv");
-    let options = ["--key", "station", "--value", "rain"];
+    let options = ["--key", "station", "--value", "rain", "--last-wins"];
     let (rows, stderr) = imported(&address, &file, RAIN.as_bytes(), &options);
     assert_eq!(rows, "north\t9\nsouth\t8\n");
     assert!(

@@ -41,7 +41,7 @@ use parser::{Head, LayoutOptions, RowParser, excerpt};
 use progress_file::{EarlierImport, ProgressFile, ResumePoint};
 use resume::skip_to_resume_point;
 use serde_json::json;
-use source::Source;
+use source::{Pass, Source};
 use std::io::{BufRead, Cursor};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ pub struct ImportArgs {
     /// The file; `-` reads standard input.
     file: PathBuf,
     /// The key column (a header name, or a number starting at 1) or JSON field. For a composite key, separate the
-    /// columns with commas or repeat the option. If keys repeat, the last row wins, and the import reports this.
+    /// columns with commas or repeat the option. No column may contain the --key-separator.
     #[arg(long, value_name = "COLUMN")]
     key: Vec<String>,
     /// The separator between the columns of a composite key. It may contain escapes, such as \x00.
@@ -84,11 +84,14 @@ pub struct ImportArgs {
     /// The file's format [default: detected from its extension, then from its contents].
     #[arg(long)]
     format: Option<Format>,
+    /// CSV: the character between the columns, such as ';' or '\t' [default: detected, unless several fit].
+    #[arg(long, value_name = "CHARACTER", value_parser = separator, conflicts_with_all = ["escaped", "rows"])]
+    separator: Option<u8>,
     /// Encoding of a file that isn't UTF-8 and has no byte-order mark, such as windows-1252 or utf-16le.
     #[arg(long, value_parser = encoding)]
     encoding: Option<&'static Encoding>,
-    /// TSV: columns use the escapes \t, \n, \r, \\ and \xNN, as `floe export` writes them [default: if every
-    /// backslash in them begins such an escape].
+    /// TSV: columns use the escapes \t, \n, \r, \\ and \xNN, as `floe export` writes them. With --key, the
+    /// import asks for this option if every backslash could begin such an escape.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     escaped: Option<bool>,
     /// The first line names the columns [default: if a column is given by name, or if a CSV file seems to have a
@@ -102,6 +105,9 @@ pub struct ImportArgs {
     /// itself. If the field is an object, each of its names is a key, and each of its values a value.
     #[arg(long, value_name = "FIELD", conflicts_with = "comment")]
     rows: Option<String>,
+    /// Accept rows with the same key, of which the last one is kept. Without this, they make the exit status 1.
+    #[arg(long)]
+    last_wins: bool,
     /// Maximum MiB of unacknowledged rows. They are held in memory, some of them twice.
     #[arg(long, default_value = "16", value_name = "MIB", value_parser = parse_window)]
     window: usize,
@@ -118,6 +124,13 @@ fn encoding(label: &str) -> Result<&'static Encoding, String> {
         .ok_or_else(|| "unknown encoding; valid examples are windows-1252, utf-16le and shift_jis".into())
 }
 
+fn separator(text: &str) -> Result<u8, String> {
+    match unescape(text.as_bytes()).as_deref() {
+        Ok([byte]) if byte.is_ascii() && !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("specify one ASCII character other than a quote, such as ';' or '\\t'".into()),
+    }
+}
+
 fn comment(text: &str) -> Result<u8, String> {
     match text.as_bytes() {
         [byte] if byte.is_ascii_graphic() => Ok(*byte),
@@ -126,8 +139,8 @@ fn comment(text: &str) -> Result<u8, String> {
 }
 
 impl ImportArgs {
-    fn source(&self, bar: &ProgressBar) -> Result<Source, String> {
-        let source = source::open(&self.file, self.encoding, bar)?;
+    fn source(&self, bar: &ProgressBar, pass: Pass) -> Result<Source, String> {
+        let source = source::open(&self.file, self.encoding, bar, pass)?;
         match &self.rows {
             Some(field) => source.nested_rows(field).map_err(|error| self.unreadable(&error)),
             None => Ok(source),
@@ -150,7 +163,7 @@ fn parse_window(text: &str) -> Result<usize, String> {
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let name = args.file.display();
     let bar = ProgressBar::no_length().with_style(style("{bytes} {bytes_per_sec} {msg}"));
-    let mut source = args.source(&bar)?;
+    let mut source = args.source(&bar, Pass::First)?;
     let hint = if args.rows.is_none() { nested::hint(&source.head) } else { None };
     let with_hint = |reason| match &hint {
         Some(hint) => format!("{reason}\n  {hint}"),
@@ -167,7 +180,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let mut loader = Loader::new(lanes, args.window, bar, choose_progress_file(&args));
     if !resume(&args, &parser, &client, &mut loader, &mut records)? {
         loader.bar.reset();
-        records = parser.records(args.source(&loader.bar)?.text);
+        records = parser.records(args.source(&loader.bar, Pass::Later)?.text);
     }
 
     let begun = Instant::now();
@@ -199,6 +212,9 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
 
     loader.progress_file.as_ref().map_or(Ok(()), ProgressFile::remove)?;
     match loader.resume_point.bad {
+        0 if loader.duplicates.has_found() && !args.last_wins => Err(Failure::Negative(format!(
+            "rows of {name} have replaced others with the same key: pass --last-wins if that is intended"
+        ))),
         0 => Ok(()),
         1 => Err(Failure::Negative(format!("1 row of {name} was not imported: fix it and import it again"))),
         bad => Err(Failure::Negative(format!(
@@ -216,6 +232,7 @@ fn detect(args: &ImportArgs, source: &mut Source) -> Result<RowParser, String> {
     let name = args.file.display();
     let options = LayoutOptions {
         format: args.format,
+        separator: args.separator,
         key: args.key.clone(),
         key_separator: unescape(args.key_separator.as_bytes())
             .unwrap_or_else(|_| args.key_separator.clone().into()),
@@ -238,13 +255,13 @@ fn detect(args: &ImportArgs, source: &mut Source) -> Result<RowParser, String> {
     };
 
     if parser.needs_escape_detection() {
-        // A pipe can be read only once, so decide from its first part. A file is read a second time, in full.
+        // A pipe can be read only once, so only its first part is checked here. A file is read a second time, in full.
         let text: Box<dyn BufRead> = if source::is_stream(&args.file) {
             Box::new(Cursor::new(source.head.clone()))
         } else {
-            args.source(&ProgressBar::hidden())?.text
+            args.source(&ProgressBar::hidden(), Pass::Later)?.text
         };
-        parser.detect_escapes(parser.records(text));
+        parser.check_backslashes(parser.records(text)).map_err(|reason| format!("{name}: {reason}"))?;
     }
 
     let mut details = vec![parser.describe()];
@@ -285,6 +302,9 @@ fn choose_progress_file(args: &ImportArgs) -> Option<ProgressFile> {
     });
     if args.comment.is_some() || args.rows.is_some() {
         request["part"] = json!([args.comment, args.rows]);
+    }
+    if let Some(separator) = args.separator {
+        request["separator"] = json!(separator);
     }
     let progress_file =
         ProgressFile::new(&args.file, request, fetch_map(&args.cluster, args.cluster.request_timeout()).ok());

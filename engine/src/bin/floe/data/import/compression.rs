@@ -1,10 +1,9 @@
 //! Decompresses gzip and zstd input.
 //!
-//! Both formats put the checksum after the data, so corruption may be detected only after some of its rows have
-//! been imported. That case has its own error type, [`CorruptCompressedData`], so that the user can be warned.
+//! Both formats put the checksum after the data, so the import [verifies](Compression::verify) the whole input before
+//! it writes a row.
 
 use flate2::bufread::GzDecoder;
-use floe::cli::records::CorruptCompressedData;
 use std::io::{BufRead, Error, ErrorKind, Read};
 
 /// The largest window that `zstd --long` produces, which is 2 GiB. That much memory is used only for a file that
@@ -45,6 +44,14 @@ impl Compression {
         }
     }
 
+    /// Decompresses everything, to check it.
+    ///
+    /// # Errors
+    /// The data is corrupt or truncated, or cannot be read.
+    pub fn verify(self, compressed: Box<dyn BufRead>) -> std::io::Result<()> {
+        std::io::copy(&mut self.decompress(compressed)?, &mut std::io::sink()).map(drop)
+    }
+
     /// Returns a reader of the decompressed data.
     pub fn decompress(self, compressed: Box<dyn BufRead>) -> std::io::Result<impl Read> {
         Ok(Decompressed(match self {
@@ -58,14 +65,17 @@ impl Compression {
     }
 }
 
-/// Wraps a decoder so that decoding errors become [`CorruptCompressedData`]. I/O errors are passed on unchanged.
+/// Wraps a decoder to explain its errors. I/O errors are passed on unchanged.
 struct Decompressed(Box<dyn Read>);
 
 impl Read for Decompressed {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         self.0.read(into).map_err(|error| match error.raw_os_error() {
             Some(_) => error,
-            None => Error::new(ErrorKind::InvalidData, CorruptCompressedData(error)),
+            None => Error::new(
+                ErrorKind::InvalidData,
+                format!("its compressed data is corrupt or truncated ({error})"),
+            ),
         })
     }
 }

@@ -45,6 +45,10 @@ impl DuplicateCounter {
         key.clone_into(&mut self.last_key);
     }
 
+    pub fn has_found(&self) -> bool {
+        self.found > 0
+    }
+
     /// A summary for the user, or `None` if all keys are known to be distinct.
     pub fn summary(&self) -> Option<String> {
         let Self { rows, found, .. } = self;

@@ -4,24 +4,26 @@
 //! Anything not specified on the command line is inferred from the file's extension and its first records. If the
 //! input is ambiguous, the import fails and names the option to add, instead of guessing.
 
+mod head;
+
+pub use head::Head;
+
 use super::sample::Sample;
 use super::table_shape::TableShape;
 use crate::data::formats::Format;
-use floe::cli::records::{COLUMNS_MAX, Layout, RECORD_BYTES_MAX, Record, Records, is_spaced};
-use floe::cli::rows::{self, Row, Shape, escape, too_many_columns, unescape};
+use floe::cli::records::{Layout, Record, Records};
+use floe::cli::rows::{self, Row, Shape, escape, unescape};
 use floe::{CommandError, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use serde_json::value::RawValue;
 use std::borrow::Cow;
-use std::cell::LazyCell;
 use std::io::BufRead;
 
-/// The maximum number of records sampled for detection.
-const SAMPLE_MAX: usize = 100;
+const AMBIGUOUS_BACKSLASHES: &str = "has backslashes that could be escapes, such as \\t for a tab: specify --escaped, or --escaped=false to keep them";
 
 /// The options given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct LayoutOptions {
     pub format: Option<Format>,
+    pub separator: Option<u8>,
     /// Each element is a column, or a comma-separated list of columns.
     pub key: Vec<String>,
     pub key_separator: Vec<u8>,
@@ -53,7 +55,7 @@ pub struct RowParser {
     header: Option<u64>,
     /// The number of records before the first row, such as titles and the header.
     records_before_rows: u64,
-    /// Whether it is still undecided if backslashes are escapes. Deciding that requires the whole text.
+    /// Whether backslashes could be escapes, because no option says what they mean and none has been invalid so far.
     may_have_escapes: bool,
 }
 
@@ -202,37 +204,51 @@ impl RowParser {
         self.table_shape.is_some() && !self.is_exported && record.text.starts_with(b"#")
     }
 
-    /// Reads the whole text to decide whether TSV columns contain escapes. They do if every backslash starts a
-    /// valid escape and at least one is an escaped backslash. Read errors are ignored here, because the import
-    /// itself reports them.
-    pub fn detect_escapes(&mut self, mut records: Records<impl BufRead>) {
-        let mut has_backslashes = false;
+    /// Reads the text to find out what backslashes in TSV columns mean. If one is not a valid escape, all are plain
+    /// text. Read errors are ignored here, because the import itself reports them.
+    ///
+    /// # Errors
+    /// There are backslashes, and all could be escapes.
+    pub fn check_backslashes(&mut self, mut records: Records<impl BufRead>) -> Result<(), String> {
+        let mut first_line = None;
         while self.may_have_escapes
             && let Ok(Some(record)) = records.next()
         {
-            if !record.text.contains(&b'\\') {
-                continue;
-            }
-            let Some(Ok((key, value))) = self.row(&record) else { continue };
-            for column in [key, value] {
-                self.may_have_escapes &= unescape(&column).is_ok();
-                has_backslashes |= column.windows(2).any(|two| two == b"\\\\");
+            if record.text.contains(&b'\\')
+                && record.number >= self.records_before_rows
+                && let Ok((key, value)) = self.columns(&record)
+                && (key.contains(&b'\\') || value.contains(&b'\\'))
+            {
+                self.may_have_escapes = unescape(&key).is_ok() && unescape(&value).is_ok();
+                first_line.get_or_insert(record.line);
             }
         }
-        self.shape.escaped |= self.may_have_escapes && has_backslashes;
-        self.may_have_escapes = false;
+        match first_line {
+            Some(line) if self.may_have_escapes => Err(format!("line {line} {AMBIGUOUS_BACKSLASHES}")),
+            _ => Ok(()),
+        }
     }
 
-    /// Whether `detect_escapes` still has to decide what backslashes mean.
+    /// Whether `check_backslashes` still has to find out what backslashes mean.
     pub fn needs_escape_detection(&self) -> bool {
         self.may_have_escapes
+    }
+
+    /// Rejects a row whose backslashes could be escapes. `check_backslashes` sees only the beginning of a pipe.
+    fn check_unambiguous<'a>(&self, (key, value): Row<'a>) -> Result<Row<'a>, String> {
+        let is_ambiguous = self.may_have_escapes
+            && (key.contains(&b'\\') || value.contains(&b'\\'))
+            && unescape(&key).is_ok()
+            && unescape(&value).is_ok();
+        if is_ambiguous { Err(format!("it {AMBIGUOUS_BACKSLASHES}")) } else { Ok((key, value)) }
     }
 
     /// Returns a record's key and value, or the reason it cannot be imported. Returns `None` if the record is not a
     /// row, for example a header or a blank line.
     pub fn row<'a>(&self, record: &Record<'a>) -> Option<Result<Row<'a>, String>> {
         let is_skipped = record.number < self.records_before_rows || record.is_blank();
-        (!is_skipped).then(|| self.columns(record).and_then(check_sizes))
+        (!is_skipped)
+            .then(|| self.columns(record).and_then(|row| self.check_unambiguous(row)).and_then(check_sizes))
     }
 
     fn columns<'a>(&self, record: &Record<'a>) -> Result<Row<'a>, String> {
@@ -261,7 +277,18 @@ impl RowParser {
         if parts.iter().all(|part| part.is_empty()) {
             return Err(CommandError::EmptyKey.to_string());
         }
-        Ok((parts.join(&self.key_separator[..]).into(), value))
+        // The rows ("a/b", "c") and ("a", "b/c") would get the same key.
+        let separator = &self.key_separator[..];
+        if let Some(part) = parts
+            .iter()
+            .find(|part| !separator.is_empty() && part.windows(separator.len()).any(|text| text == separator))
+        {
+            return Err(format!(
+                "its key column {} contains the separator: choose another --key-separator",
+                excerpt(part)
+            ));
+        }
+        Ok((parts.join(separator).into(), value))
     }
 
     /// Whether a TSV column is being imported with its quotes, which a spreadsheet may have added.
@@ -310,14 +337,6 @@ fn check_sizes((key, value): Row<'_>) -> Result<Row<'_>, String> {
     Err(error.to_string())
 }
 
-/// Returns the separator declared by a first line such as `sep=;`, a convention that spreadsheets use.
-fn named_separator(text: &[u8]) -> Option<u8> {
-    let (separator, rest) = text.strip_prefix(b"sep=")?.split_first()?;
-    let mut rest = rest.iter().take_while(|byte| **byte != b'\n');
-    rest.all(|byte| byte.is_ascii_whitespace() || byte == separator || b",;".contains(byte))
-        .then_some(*separator)
-}
-
 /// Whether the sample looks like the output of `floe export`.
 fn is_exported(format: Format, sample: &[Sample]) -> bool {
     let Some(first) = sample.first() else { return false };
@@ -335,15 +354,30 @@ fn find_header(
     has_header: Option<bool>,
     sample: &[Sample],
 ) -> Result<(Columns, Option<usize>), String> {
+    // Title lines fill far fewer columns than the rows do.
+    let widest = sample.iter().map(Sample::filled).max().unwrap_or(0);
+    let is_title = |row: &Sample| {
+        let filled = row.filled();
+        2 * filled < widest || (filled == 1 && widest > 1 && row.cell(0).is_some_and(|cell| !cell.is_empty()))
+    };
+
     // If any column is given by name, there must be a header. For the error, prefer a name that no line contains.
     let named = columns.all().filter(|column| number(column).is_none());
     if let Some(name) = named.min_by_key(|name| sample.iter().any(|names| names.find(name).is_some())) {
-        let found =
-            sample.iter().enumerate().find_map(|(at, names)| Some((columns.numbered(names)?, Some(at))));
+        let found = sample.iter().enumerate().find_map(|(at, names)| Some((columns.numbered(names)?, at)));
         if has_header != Some(false)
-            && let Some(found) = found
+            && let Some((numbered, at)) = found
         {
-            return Ok(found);
+            // The name may just be a value in some row, and the lines above a header are not imported.
+            let is_row = |above: &&Sample| !is_title(above) && above.extent() >= sample[at].extent();
+            let Some(row) = sample[..at].iter().find(is_row) else { return Ok((numbered, Some(at))) };
+            return Err(format!(
+                "no header names a column \"{name}\": line {} has that word, but line {}, {}, is already a header or a \
+                 row. If it is neither, remove it or skip it with --comment",
+                sample[at].line,
+                row.line,
+                excerpt(&row.text)
+            ));
         }
         let first = &sample[0];
         return Err(format!(
@@ -353,12 +387,6 @@ fn find_header(
         ));
     }
 
-    // Skip title lines, which fill far fewer columns than the rows do.
-    let widest = sample.iter().map(Sample::filled).max().unwrap_or(0);
-    let is_title = |row: &Sample| {
-        let filled = row.filled();
-        2 * filled < widest || (filled == 1 && widest > 1 && row.cell(0).is_some_and(|cell| !cell.is_empty()))
-    };
     let first = sample.iter().position(|row| !is_title(row)).unwrap_or(0);
     let header = match has_header {
         Some(has_header) => has_header.then_some(first),
@@ -398,167 +426,6 @@ fn looks_like_header(sample: &[Sample]) -> Option<bool> {
         // This is ambiguous: it could be a header of years, or a row with a missing number.
         _ => None,
     }
-}
-
-/// The beginning of the input.
-pub struct Head<'a> {
-    pub text: &'a [u8],
-    /// Whether this is the entire input.
-    pub is_whole: bool,
-}
-
-impl Head<'_> {
-    fn format(
-        &self,
-        options: &LayoutOptions,
-        by_extension: Option<Format>,
-    ) -> Result<(Format, Layout), String> {
-        let text = self.text.trim_ascii_start();
-        let is_tsv = options.format.is_none() && by_extension == Some(Format::Tsv);
-        let is_json = match text {
-            [b'{', ..] => true,
-            [b'[', rest @ ..] => {
-                rest.trim_ascii_start().first().is_none_or(|byte| b"{[\"-]0123456789".contains(byte))
-            }
-            _ => false,
-        };
-        // Only JSON can have many rows in one line.
-        if !is_json && self.text.get(..RECORD_BYTES_MAX).is_some_and(|start| !start.contains(&b'\n')) {
-            return Err(format!("line 1 is longer than any row can be ({RECORD_BYTES_MAX} bytes)"));
-        }
-        let separator = || if is_tsv && text.contains(&b'\t') { Some(b'\t') } else { self.separator() };
-        let separator = LazyCell::new(separator);
-        // A program that writes a header usually also quotes the columns that need it.
-        let is_named = options.key.iter().chain(&options.value).any(|columns| is_named(columns));
-        let has_quotes = options.escaped.is_none() && (is_named || self.is_quoted());
-        let tabbed = if has_quotes { Format::Csv } else { Format::Tsv };
-
-        let format = match (options.format, by_extension) {
-            (Some(format), _) | (None, Some(format @ (Format::Csv | Format::Ndjson))) => format,
-            (None, None) if is_json => Format::Ndjson,
-            (None, _) => match *separator {
-                Some(b'\t') => tabbed,
-                Some(_) => Format::Csv,
-                None if is_tsv || text.is_empty() => Format::Tsv,
-                None => {
-                    return Err(
-                        "is it TSV, CSV or NDJSON? Specify --format tsv, --format csv or --format ndjson"
-                            .into(),
-                    );
-                }
-            },
-        };
-
-        let layout = match format {
-            Format::Tsv => Layout::Lines,
-            Format::Csv => {
-                let separator = separator.unwrap_or(b',');
-                Layout::Csv { separator, is_spaced: is_spaced(self.text, separator) }
-            }
-            Format::Ndjson if text.starts_with(b"/") => {
-                return Err("it begins with a comment, which JSON does not allow: remove the comment".into());
-            }
-            Format::Ndjson => json_layout(text, self.is_whole),
-        };
-        Ok((format, layout))
-    }
-
-    /// Detects the separator: the byte that splits most of the sampled records into the same number of columns.
-    fn separator(&self) -> Option<u8> {
-        if let Some(separator) = named_separator(self.text) {
-            return Some(separator);
-        }
-        let mut best_score = (0, 1);
-        let mut best_separator = None;
-        for separator in *b"\t;,|" {
-            let mut widths = Vec::new();
-            self.visit_first_records(Layout::Csv { separator, is_spaced: true }, |record| {
-                widths.push(record.width());
-                true
-            });
-            let counted =
-                widths.iter().map(|width| (widths.iter().filter(|other| *other == width).count(), *width));
-            let (count, width) = counted.max().unwrap_or((0, 0));
-            if width > 1 && 2 * count > widths.len() && (count, width) > best_score {
-                best_score = (count, width);
-                best_separator = Some(separator);
-            }
-        }
-        best_separator
-    }
-
-    /// Whether every column of the first line is quoted, which indicates that the producer adds quotes.
-    fn is_quoted(&self) -> bool {
-        let line = self
-            .text
-            .trim_ascii_start()
-            .split(|&byte| byte == b'\n')
-            .next()
-            .unwrap_or_default()
-            .trim_ascii_end();
-        let mut columns = line.split(|&byte| byte == b'\t');
-        line.contains(&b'\t')
-            && columns.all(|column| column.len() > 1 && column[0] == b'"' && column.ends_with(b"\""))
-    }
-
-    /// Calls `visit` with the first records that are not blank, until it returns false.
-    fn visit_first_records(&self, layout: Layout, mut visit: impl FnMut(&Record<'_>) -> bool) {
-        let mut records = Records::new(self.text, layout);
-        let mut visited = 0;
-        while visited < SAMPLE_MAX
-            && let Ok(Some(record)) = records.next()
-        {
-            let is_truncated =
-                !self.is_whole && record.end.offset == self.text.len() as u64 && !self.text.ends_with(b"\n");
-            if is_truncated
-                || record.is_blank()
-                || (record.number == 0 && named_separator(record.text).is_some())
-            {
-                continue;
-            }
-            visited += 1;
-            if !visit(&record) {
-                break;
-            }
-        }
-    }
-
-    /// Returns the first records that are not blank. A later record with too many columns is left out, and the import
-    /// lists it as bad.
-    ///
-    /// # Errors
-    /// The first record has too many columns.
-    fn sample(&self, layout: Layout, format: Format) -> Result<Vec<Sample>, String> {
-        let mut sample = Vec::new();
-        let mut columns = 0;
-        let mut too_wide_line = None;
-        self.visit_first_records(layout, |record| {
-            match Sample::of(record, format) {
-                Some(sampled) => {
-                    columns += sampled.width();
-                    sample.push(sampled);
-                }
-                None if sample.is_empty() => too_wide_line = Some(record.line),
-                None => {}
-            }
-            // Two records of any width fit, because a header is recognized by the row below it.
-            too_wide_line.is_none() && columns <= COLUMNS_MAX
-        });
-        too_wide_line.map_or(Ok(sample), |line| Err(format!("line {line} {}", too_many_columns())))
-    }
-}
-
-/// Detects whether JSON has one row per line, or rows that span or share lines.
-fn json_layout(text: &[u8], is_whole: bool) -> Layout {
-    let mut lines = text.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
-    let first = lines.next().unwrap_or_default();
-    let next = lines.next();
-    let parsed: Result<&RawValue, _> = serde_json::from_slice(first);
-    let is_unterminated = parsed.is_err_and(|error| error.is_eof()) && (is_whole || next.is_some());
-    let begins_rows = first.strip_prefix(b"[").map(<[u8]>::trim_ascii_start).and_then(<[u8]>::first);
-    let has_rows =
-        matches!(begins_rows, Some(b'[' | b'{' | b']')) && next.is_none_or(|next| !next.starts_with(b"["));
-    if is_unterminated || has_rows { Layout::Values } else { Layout::Lines }
 }
 
 #[cfg(test)]

@@ -95,6 +95,11 @@ impl Sample {
         self.cells().filter(|cell| !cell.is_empty()).count()
     }
 
+    /// The number of columns up to the last one that is not empty.
+    pub fn extent(&self) -> usize {
+        self.cells().enumerate().filter(|(_, cell)| !cell.is_empty()).last().map_or(0, |(at, _)| at + 1)
+    }
+
     /// Whether the record has a header cell or a JSON field with this name.
     pub fn has_name(&self, name: &str) -> bool {
         let mut has_field = false;

@@ -8,7 +8,7 @@ use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use floe::cli::records::RECORD_BYTES_MAX;
 use indicatif::ProgressBar;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Cursor, Error, ErrorKind, Read};
+use std::io::{BufRead, BufReader, Cursor, Error, ErrorKind, Read, Seek};
 use std::path::Path;
 
 /// The number of bytes inspected to detect the format.
@@ -28,6 +28,13 @@ pub struct Source {
     pub conversions: Vec<&'static str>,
 }
 
+/// Whether the input is opened for the first time, and so still has to be verified.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Pass {
+    First,
+    Later,
+}
+
 /// Whether the input is a stream, such as a pipe, that can be read only once.
 pub fn is_stream(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
@@ -38,7 +45,12 @@ pub fn is_stream(path: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if the input cannot be read or is not text.
-pub fn open(path: &Path, encoding: Option<&'static Encoding>, bar: &ProgressBar) -> Result<Source, String> {
+pub fn open(
+    path: &Path,
+    encoding: Option<&'static Encoding>,
+    bar: &ProgressBar,
+    pass: Pass,
+) -> Result<Source, String> {
     let name = path.display();
     let raw: Box<dyn Read> = if path == Path::new("-") {
         Box::new(std::io::stdin())
@@ -56,7 +68,12 @@ pub fn open(path: &Path, encoding: Option<&'static Encoding>, bar: &ProgressBar)
 
     let fail = |error: Error| format!("can't read {name}: {error}");
     let mut source = Source::new(bar.wrap_read(raw)).map_err(fail)?;
-    source = source.decompressed().map_err(fail)?;
+    if let Some(compression) = Compression::detect(&source.head) {
+        if pass == Pass::First {
+            source.verify(path, compression).map_err(fail)?;
+        }
+        source = source.decompressed(compression).map_err(fail)?;
+    }
     if let Some(kind) = unsupported_format(&source.head) {
         return Err(format!("{name} is {kind}"));
     }
@@ -112,8 +129,24 @@ impl Source {
         Ok(source)
     }
 
-    fn decompressed(mut self) -> std::io::Result<Self> {
-        let Some(compression) = Compression::detect(&self.head) else { return Ok(self) };
+    /// Checks that all of the compressed input is intact. A stream is first copied to a temporary file, so that it can
+    /// be read twice.
+    fn verify(&mut self, path: &Path, compression: Compression) -> std::io::Result<()> {
+        if !is_stream(path) {
+            return compression.verify(Box::new(BufReader::new(File::open(path)?)));
+        }
+        let in_copy =
+            |error: Error| Error::other(format!("copying it to a file in TMPDIR, to verify it: {error}"));
+        let mut copy = tempfile::tempfile().map_err(in_copy)?;
+        std::io::copy(&mut self.text, &mut copy).map_err(in_copy)?;
+        copy.rewind()?;
+        compression.verify(Box::new(BufReader::new(copy.try_clone()?)))?;
+        copy.rewind()?;
+        self.text = Box::new(BufReader::with_capacity(BUFFER_BYTES, copy));
+        Ok(())
+    }
+
+    fn decompressed(mut self, compression: Compression) -> std::io::Result<Self> {
         let text = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
         self.converted(compression.decompress(text)?, compression.description())
     }
@@ -282,7 +315,7 @@ mod tests {
     ) -> Result<(String, Vec<&'static str>), String> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(bytes).unwrap();
-        let mut source = open(file.path(), encoding, &ProgressBar::hidden())?;
+        let mut source = open(file.path(), encoding, &ProgressBar::hidden(), Pass::First)?;
         let mut text = String::new();
         source.text.read_to_string(&mut text).map_err(|error| error.to_string())?;
         assert!(

@@ -8,17 +8,18 @@ fn read(text: &str, options: &[(&str, &str)]) -> Result<(String, Vec<String>), S
         |name: &str| options.iter().find(|option| option.0 == name).map(|option| option.1.to_owned());
     let layout_options = LayoutOptions {
         format: None,
+        separator: option("separator").map(|separator| separator.as_bytes()[0]),
         key: Vec::from_iter(option("key")),
-        key_separator: Vec::new(),
+        key_separator: b"/".into(),
         value: option("value"),
-        escaped: None,
+        escaped: option("escaped").map(|escaped| escaped == "true"),
         header: option("header").map(|header| header == "true"),
         comment: option("comment").map(|comment| comment.as_bytes()[0]),
         is_nested: false,
     };
     let head = Head { text: text.as_bytes(), is_whole: true };
     let mut parser = RowParser::detect(&head, None, &layout_options)?;
-    parser.detect_escapes(parser.records(text.as_bytes()));
+    parser.check_backslashes(parser.records(text.as_bytes()))?;
     let mut records = parser.records(text.as_bytes());
     let mut rows = Vec::new();
     while let Some(record) = records.next()? {
@@ -110,10 +111,44 @@ fn json_is_treated_as_ndjson_only_if_each_line_is_a_row() {
 }
 
 #[test]
-fn tsv_is_unescaped_only_if_all_backslashes_are_valid_escapes() {
+fn word_in_a_row_is_not_taken_for_the_header() {
+    let key = [("key", "name"), VALUE_2];
+    for table in ["field,type\nage,number\nname,text\nzip,text\n", ",type\nname,text\nzip,text\n"] {
+        assert!(read(table, &key).is_err_and(|reason| reason.contains("no header names")), "{table}");
+    }
+    for title in ["Report", "Report,,", "Created,today,"] {
+        let table = format!("{title}\nname,type,size\na,b,c\nd,e,f\n");
+        check_rows(&table, &key, "CSV with \",\", header in line 2", &["a=b", "d=e"]);
+    }
+}
+
+#[test]
+fn separator_is_never_picked_from_two_that_fit() {
+    let tags = "1,red|green|blue\n2,red|white|black\n";
+    assert!(read(tags, &[KEY_1, VALUE_2]).is_err_and(|reason| reason.contains("--separator ','")));
+    let rows = ["1=red|green|blue", "2=red|white|black"];
+    check_rows(tags, &[KEY_1, VALUE_2, ("separator", ",")], "CSV with \",\", no header", &rows);
+    check_rows(&format!("id,tags\n{tags}"), &[KEY_1, VALUE_2], "CSV with \",\", header in line 1", &rows);
+    check_rows("id;a,b\n1;2,5\n", &[("key", "id"), VALUE_2], "CSV with \";\", header in line 1", &["1=2,5"]);
+    check_rows("\"1,5\";\"2\"\n", &[KEY_1, VALUE_2], "CSV with \";\", no header", &["1,5=2"]);
+    check_rows("1\ta,b,c\n", &[KEY_1, VALUE_2], "TSV, no header", &["1=a,b,c"]);
+}
+
+#[test]
+fn key_column_must_not_contain_the_key_separator() {
+    let rejected = read("folder,name\na/b,c\n", &[("key", "folder,name")]);
+    assert!(rejected.is_err_and(|reason| reason.contains("--key-separator")));
+}
+
+#[test]
+fn backslashes_that_could_be_escapes_need_an_option() {
     let both = [KEY_1, VALUE_2];
-    check_rows("a\\\\b\tc\\td\n", &both, "TSV with escapes, no header", &["a\\\\b=c\\td"]);
-    check_rows("a\\nb\tc\\td\n", &both, "TSV, no header", &["a\\\\nb=c\\\\td"]);
+    for text in ["a\\\\b\tc\\td\n", "a\\nb\tc\\td\n"] {
+        assert!(read(text, &both).is_err_and(|reason| reason.contains("--escaped=false")), "{text}");
+    }
+    let with = |escaped| [KEY_1, VALUE_2, ("escaped", escaped)];
+    check_rows("a\\\\b\tc\\td\n", &with("true"), "TSV with escapes, no header", &["a\\\\b=c\\td"]);
+    check_rows("a\\nb\tc\\td\n", &with("false"), "TSV, no header", &["a\\\\nb=c\\\\td"]);
     check_rows("a\\\\b\tc\\qd\n", &both, "TSV, no header", &["a\\\\\\\\b=c\\\\qd"]);
     check_rows("a\\nb\tc\n", &[], "TSV with escapes, no header", &["a\\nb=c"]);
 }
