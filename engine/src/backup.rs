@@ -53,11 +53,14 @@ pub struct Options {
     pub range: KeyRange,
     /// How long a node or a shard may be unavailable before the call fails. The default is one hour.
     pub patience: Duration,
-    /// Resumes an interrupted restore: the cluster may already have rows in the range, as long as they match the
-    /// backup. This has no effect on backups, which always resume.
+    /// Resumes an interrupted backup or restore. A backup then continues its earlier snapshot, and so lacks the writes
+    /// since then. For a restore, the cluster may already have rows in the range, as long as they match the backup.
     pub resume: bool,
     /// Makes a restore skip the backup's TTL rules. The cluster's own rules still apply to the restored rows.
     pub without_ttls: bool,
+    /// Makes a restore delete the cluster's rows in the range first. It does so only after it has verified the files,
+    /// and found that the backup covers the range and has rows in it.
+    pub replace: bool,
 }
 
 impl Default for Options {
@@ -67,6 +70,7 @@ impl Default for Options {
             patience: Duration::from_secs(3600),
             resume: false,
             without_ttls: false,
+            replace: false,
         }
     }
 }
@@ -89,13 +93,15 @@ pub struct Progress {
     /// The pins that the cluster rejected during a restore, each with the reason.
     pub refused_pins: Vec<String>,
     /// The time of the backup's snapshot, in seconds since the Unix epoch, according to the clock of the machine
-    /// that ran the backup. It is `None` before the snapshot is taken, and for backups made by release 0.3.0.
+    /// that ran the backup. It is `None` before the snapshot is taken, and if the backup does not record it.
     pub taken_at: Option<u64>,
     /// Whether [`create`] resumed a backup started by an earlier call. Such a backup lacks the writes made since
     /// `taken_at`.
     pub is_resumed: bool,
     /// Warnings for the operator that did not stop the operation. New warnings are appended.
     pub warnings: Vec<String>,
+    /// The keys that the backup covers, once a verification or a restore has read its manifest.
+    pub range: Option<KeyRange>,
 }
 
 impl fmt::Display for Progress {
@@ -151,6 +157,15 @@ pub enum BackupError {
     /// The restore was limited to this range, but the backup has no rows in it. Nothing was changed.
     #[error("the backup has no row in {}, so nothing is restored: check the prefix", describe_range(.0))]
     NoRows(KeyRange),
+    /// The rows in this range were to be replaced, but the backup covers other keys or only a part of it. Nothing was
+    /// changed.
+    #[error("the backup covers {}, and not all of {}: check the prefix", describe_range(.covered), describe_range(.range))]
+    NotCovered {
+        /// The range that was asked for.
+        range: KeyRange,
+        /// The backup's range.
+        covered: KeyRange,
+    },
     /// Reading from the cluster failed.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -176,6 +191,7 @@ impl BackupError {
             | Self::CheckpointLost(_)
             | Self::NotEmpty(_)
             | Self::NoRows(_)
+            | Self::NotCovered { .. }
             | Self::ForeignRow(_) => false,
         }
     }
@@ -185,9 +201,11 @@ impl BackupError {
     }
 }
 
-fn describe_range(range: &KeyRange) -> String {
+/// Describes a range in a message.
+#[doc(hidden)]
+pub fn describe_range(range: &KeyRange) -> String {
     if *range == KeyRange::all() {
-        return "any shard".into();
+        return "the whole key space".into();
     }
     format!("\"{}\"..\"{}\"", escape(&range.start), escape(&range.end))
 }

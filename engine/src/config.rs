@@ -243,6 +243,7 @@ impl Config {
         let check =
             |field, ok: bool, reason: &str| ok.ok_or_else(|| ConfigError { field, reason: reason.into() });
         check("dir", !self.dir.as_os_str().is_empty(), "must name a directory")?;
+        crate::paths::check_no_tilde(&self.dir).map_err(|reason| ConfigError { field: "dir", reason })?;
         check(
             "log_bytes_max",
             self.log_bytes_max >= self.flush_bytes_min(),

@@ -95,6 +95,8 @@ pub mod metrics;
 mod node_handle;
 pub mod offline;
 pub mod open_files;
+#[doc(hidden)]
+pub mod paths;
 mod session;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -1,6 +1,6 @@
 //! Creates a backup: takes a checkpoint of every shard (`take.rs`), and copies each checkpoint into a file.
 //!
-//! Progress is recorded in the unfinished manifest, so an interrupted backup continues with the first file that is
+//! Progress is recorded in the unfinished manifest, so a resumed backup continues with the first file that is
 //! not recorded. Each checkpoint is released once its file is durable.
 //!
 //! Invariant: all files belong to the same snapshot. If a checkpoint is lost before it has been copied, all files
@@ -15,7 +15,7 @@ use super::{BackupError, Options, Progress, Reporter, files};
 use crate::client::Client;
 use crate::client::scan::Pages;
 use floe_core::op::HeldView;
-use floe_shard::{Consistency, KeyRange, Row};
+use floe_shard::{Consistency, Row};
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -26,12 +26,11 @@ const PROGRESS_RECORDS_MAX: usize = 1000;
 
 /// Writes a consistent backup of a running cluster to `dir`, which must be new or empty.
 ///
-/// The backup contains every write acknowledged before [`Progress::taken_at`], and either all or none of each
-/// transaction. Shards may split and move during the backup, and nodes may restart. If a node loses its part of the
+/// The backup contains every write acknowledged before the call, and either all or none of each transaction. Shards may split and move during the backup, and nodes may restart. If a node loses its part of the
 /// snapshot or stays unavailable, the backup restarts with a new snapshot.
 ///
-/// If `dir` holds an unfinished backup, that backup is resumed with its original snapshot (see
-/// [`Progress::is_resumed`]). The nodes keep an interrupted backup's snapshot for an hour, and it can double the
+/// If `dir` holds an unfinished backup, it is replaced. With [`Options::resume`], it is continued with its original
+/// snapshot instead (see [`Progress::is_resumed`]). The nodes keep an interrupted backup's snapshot for an hour, and it can double the
 /// disk space that their shards use. Only one backup can run in a cluster at a time.
 ///
 /// # Errors
@@ -45,8 +44,7 @@ pub fn create(
 ) -> Result<Progress, BackupError> {
     let client = &client.with_consistency(Consistency::Linearizable);
     let mut reporter = Reporter::new(options, &mut progress);
-    let (_lock, mut manifest) =
-        open(dir.as_ref(), client.caller().port.random_id(), &options.range, &mut reporter)?;
+    let (_lock, mut manifest) = open(dir.as_ref(), client.caller().port.random_id(), options, &mut reporter)?;
     let mut holders = CheckpointHolders::new(client, manifest.id, options.patience);
 
     for attempts_left in (0..ATTEMPTS_MAX).rev() {
@@ -76,9 +74,10 @@ pub fn create(
 fn open(
     dir: &Path,
     id: u128,
-    range: &KeyRange,
+    options: &Options,
     reporter: &mut Reporter<'_>,
 ) -> Result<(File, Manifest), BackupError> {
+    let range = &options.range;
     let reject = |why| Err(BackupError::Directory { dir: dir.into(), why });
     let lock = files::create_dir(dir).and_then(|()| File::open(dir)).map_err(BackupError::file(dir))?;
     // Ignore other errors, because some file systems do not support locks.
@@ -102,11 +101,11 @@ fn open(
         None => (Manifest::new(dir, id, range.clone()), None),
     };
 
-    if let Some(path) = &corrupt_file {
+    if let Some(path) = corrupt_file.as_ref().filter(|_| options.resume) {
         reporter
             .warn(format!("the backup is starting over: {} does not match what was written", path.display()));
     }
-    if corrupt_file.is_some() || manifest.shards.is_empty() {
+    if !options.resume || corrupt_file.is_some() || manifest.shards.is_empty() {
         manifest.restart()?;
     } else {
         manifest.save_unfinished()?;

@@ -10,6 +10,7 @@ use std::path::Path;
 /// Creates a directory and any missing ancestors, and syncs the parent of each. An existing directory keeps its
 /// mode.
 pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
+    crate::paths::check_no_tilde(dir).map_err(io::Error::other)?;
     create_dir_with(dir, sync_dir)
 }
 

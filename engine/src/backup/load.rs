@@ -31,7 +31,8 @@ pub fn verify(dir: impl AsRef<Path>, mut progress: impl FnMut(&Progress)) -> Res
     check_files(&Manifest::read(dir.as_ref())?, &KeyRange::all(), &mut reporter).map(|_| reporter.progress)
 }
 
-/// Restores a backup into a cluster of any size, which must have no rows in the range being restored.
+/// Restores a backup into a cluster of any size, which must have no rows in the range being restored, unless
+/// [`Options::replace`] is set.
 ///
 /// The restore first verifies all files. It then splits the cluster at the backup's shard boundaries, sets the pins
 /// within the range, and writes the rows. It never replaces one of the cluster's pins, and never shortens one of
@@ -51,21 +52,27 @@ pub fn restore(
 ) -> Result<Progress, BackupError> {
     let manifest = Manifest::read(dir.as_ref())?;
     let mut reporter = Reporter::new(options, &mut progress);
+    if options.replace && options.range != KeyRange::all() && !manifest.range.covers(&options.range) {
+        return Err(BackupError::NotCovered { range: options.range.clone(), covered: manifest.range });
+    }
     let range = Span::from(manifest.range.clone()).clip(&options.range);
     let range = range
         .ok_or(BackupError::Directory { dir: manifest.dir.clone(), why: "has a backup of other keys" })?;
     let client = &client.with_consistency(Consistency::Linearizable).exactly_once();
 
-    // Run all checks before changing anything. Unless this is a resumed restore, the range must be empty.
+    // Run all checks before changing anything. The range must be empty, unless the restore resumes or replaces.
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()).limit(1));
     while !options.resume
+        && !options.replace
         && let Some(mut rows) = reporter.retry(|| pages.next_blocking().transpose())?
     {
         if let Some(row) = rows.pop() {
             return Err(BackupError::NotEmpty(row.key));
         }
     }
-    if check_files(&manifest, &range, &mut reporter)? == 0 && options.range != KeyRange::all() {
+    if check_files(&manifest, &range, &mut reporter)? == 0
+        && (options.replace || options.range != KeyRange::all())
+    {
         return Err(BackupError::NoRows(range));
     }
 
@@ -74,7 +81,7 @@ pub fn restore(
     );
     // For each piece that the cluster already has in full, this holds its row count.
     let mut present = vec![None; pieces.len()];
-    if options.resume {
+    if options.resume && !options.replace {
         reporter.begin("comparing with the cluster", pieces.len());
         present = pieces
             .iter()
@@ -90,28 +97,42 @@ pub fn restore(
         }
         raised => raised?,
     }
+    if options.replace {
+        reporter.begin("deleting", 0);
+        reporter.retry(|| client.delete_range_blocking(range.clone()).map_err(|error| error.cause))?;
+    }
     layout::restore_layout(client, &manifest, &range, &cluster, &mut reporter)?;
 
+    write_rows(client, &manifest, &pieces, present, &mut reporter)?;
+    layout::mark_automatic(client, &manifest, &range, &mut reporter)?;
+    ttls::restore(client, &manifest, &range, options, &mut reporter)?;
+    Ok(reporter.progress)
+}
+
+/// Writes the pieces, except those for which `present` has the number of rows that the cluster already holds.
+fn write_rows(
+    client: &Client,
+    manifest: &Manifest,
+    pieces: &[FileRange],
+    present: Vec<Option<u64>>,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
     reporter.begin("writing", pieces.len());
     let mut in_flight = VecDeque::new();
     for ((file, range), present) in pieces.iter().zip(present) {
-        let mut reader = RowsReader::open(&manifest, *file)?;
+        let mut reader = RowsReader::open(manifest, *file)?;
         while present.is_none()
             && let Some(mut rows) = reader.next()?
         {
             rows.retain(|(key, _)| range.contains(key));
-            await_batches(client, &mut in_flight, BATCHES_MAX - 1, &mut reporter)?;
+            await_batches(client, &mut in_flight, BATCHES_MAX - 1, reporter)?;
             if !rows.is_empty() {
                 in_flight.push_back((send(client, &rows), rows));
             }
         }
         reporter.add(1, present.unwrap_or(0));
     }
-    await_batches(client, &mut in_flight, 0, &mut reporter)?;
-
-    layout::mark_automatic(client, &manifest, &range, &mut reporter)?;
-    ttls::restore(client, &manifest, &range, options, &mut reporter)?;
-    Ok(reporter.progress)
+    await_batches(client, &mut in_flight, 0, reporter)
 }
 
 /// Reads and verifies all files. Returns the number of their rows within `range`.
@@ -121,6 +142,7 @@ fn check_files(
     reporter: &mut Reporter<'_>,
 ) -> Result<usize, BackupError> {
     reporter.progress.taken_at = manifest.taken_at;
+    reporter.progress.range = Some(manifest.range.clone());
     reporter.begin("checking", manifest.files.len());
     let mut within = 0;
     for file in 0..manifest.files.len() {

@@ -302,6 +302,7 @@ fn save(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     let dir = path.parent().unwrap_or(path);
     let new = path.with_added_extension("new");
     let write = || -> io::Result<()> {
+        crate::paths::check_no_tilde(dir).map_err(std::io::Error::other)?;
         fs::create_dir_all(dir)?;
         // Remove any leftover temporary file, which would keep its old mode.
         let _ = fs::remove_file(&new);

@@ -1,6 +1,7 @@
 //! Tests the `floe` command as people and scripts use it.
 
 pub mod cluster_commands;
+mod defaults;
 mod elastic_commands;
 mod file_faults;
 pub mod files;

@@ -14,8 +14,6 @@ use std::ffi::OsString;
 pub enum EmptyBound {
     /// The range is unbounded on that side.
     Allow,
-    /// The same, with a warning.
-    Warn,
     /// The command fails.
     Reject,
 }
@@ -69,17 +67,8 @@ impl RangeArgs {
             (&self.end, empty_end, "--end is empty, so the range has no upper bound"),
         ];
         for (text, policy, effect) in bounds {
-            if text.as_ref().is_none_or(|text| !text.is_empty()) {
-                continue;
-            }
-            match policy {
-                EmptyBound::Allow => {}
-                EmptyBound::Warn => eprintln!("warning: {effect}"),
-                EmptyBound::Reject => {
-                    return Err(format!(
-                        "{effect}. Is a shell variable unset? To select every key, use --all"
-                    ));
-                }
+            if policy == EmptyBound::Reject && text.as_ref().is_some_and(|text| text.is_empty()) {
+                return Err(format!("{effect}. Is a shell variable unset? To select every key, use --all"));
             }
         }
         let range = self.parse_unchecked()?;

@@ -307,17 +307,18 @@ fn every_export_format_is_imported_without_options() {
     row("\\x00\\x01\\xff", "binary");
     let rows = stdout_of(&address, &["scan"]);
     assert!(rows.starts_with("\\x00\\x01\\xff\tbinary\n"), "{rows}");
-    for extension in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "backup"] {
+    for extension in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "2027"] {
         assert_eq!(round_trip(extension), rows, "{extension}");
     }
-    // An export is also unescaped if the columns are given explicitly. Backslashes in other files are kept as they are.
+    // With explicit columns, an option says what backslashes mean, unless one of them cannot be an escape.
     let file = other_dir.path().join("backup.tsv");
-    for (text, key) in [
-        ("C:\\\\new\ta\n", "C:\\\\new"),
-        ("C:\\new\ta\n", "C:\\\\new"),
-        ("\\\\host\\s\ta\n", "\\\\\\\\host\\\\s"),
+    for (text, option, key) in [
+        ("C:\\\\new\ta\n", "--escaped", "C:\\\\new"),
+        ("C:\\new\ta\n", "--escaped=false", "C:\\\\new"),
+        ("\\\\host\\s\ta\n", "--restart", "\\\\\\\\host\\\\s"),
     ] {
-        let (rows, stderr) = imported(&other, &file, text.as_bytes(), &["--key", "1", "--value", "2"]);
+        let (rows, stderr) =
+            imported(&other, &file, text.as_bytes(), &["--key", "1", "--value", "2", option]);
         assert_eq!(rows, format!("{key}\ta\n"), "{stderr}");
     }
     let json = "{\"key\": \"k\", \"value\": \"v\"}\n";

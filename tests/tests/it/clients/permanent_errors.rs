@@ -16,8 +16,8 @@ fn impossible_requests_fail_at_once_with_their_cause() {
     for client in [cluster.client(1), cluster.connect().unwrap()] {
         let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
         let WriteError::SpansShards { boundary } = across else { panic!("{across}") };
-        client.write_blocking(WriteBatch::new().delete_range("\x01", boundary)).unwrap();
-        client.write_blocking(WriteBatch::new().delete_range("\x01", "")).unwrap();
+        client.write_blocking(WriteBatch::new().delete_range("\x01", boundary)).unwrap().written().unwrap();
+        client.write_blocking(WriteBatch::new().delete_range("\x01", "")).unwrap().written().unwrap();
 
         let change = |shard, node, to| {
             let changes = [MemberChange { node: NodeId(node), to }];

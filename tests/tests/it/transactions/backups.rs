@@ -91,7 +91,9 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
             for node in 1..=4 {
                 source.restart(node).unwrap();
             }
-            let done = backup::create(client, &dir, options, |_| {});
+            let mut resuming = options.clone();
+            resuming.resume = true;
+            let done = backup::create(client, &dir, &resuming, |_| {});
             is_over.store(true, Relaxed);
             assert_eq!(done.map(|progress| (progress.files, progress.rows)).unwrap(), (4, 200));
         });

@@ -37,6 +37,7 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
 fn with_patience(patience: Duration) -> Options {
     let mut options = Options::default();
     options.patience = patience;
+    options.resume = true;
     options
 }
 
@@ -50,12 +51,21 @@ fn resumed_backup_says_so_and_all_commands_print_same_timestamp() {
     };
     let moment =
         |text: &str| text.split_once("the state of ").expect(text).1.split_once(" UTC").unwrap().0.to_owned();
-    let text = run(&source, "backup");
+    let text = run(&source, "backup --resume");
     assert!(text.contains("an earlier run"), "{text}");
     for line in ["restore --verify", "restore"] {
         assert_eq!(moment(&run(&target, line)), moment(&text));
     }
     assert_eq!(values_in(&dir), ["old", "old"]);
+}
+
+#[test]
+fn repeated_backup_has_the_writes_from_before_it_began() {
+    let source = cluster(1, "lsm");
+    let dir = interrupted_backup(&source);
+    stdout_of_line(source.address(1), &format!("backup {}", dir.path().display()));
+    assert_eq!(values_in(&dir), ["new", "new"]);
+    eventually(|| holds(checkpoints_in(&source.dir(1)), |count| *count == 0));
 }
 
 #[test]
@@ -77,7 +87,7 @@ fn unresumable_backup_starts_over_without_old_state() {
         for key in ["t", "n", "g"].iter() {
             cluster.client(1).admin().merge_blocking(key).unwrap();
         }
-        let (status, text) = outcome(&cluster, &format!("backup {}", dir.path().display()));
+        let (status, text) = outcome(&cluster, &format!("backup --resume {}", dir.path().display()));
         assert!(
             status == 0 && text.contains("is starting over") && !text.contains("an earlier run"),
             "{text}"

@@ -28,8 +28,8 @@ struct CommonArgs {
 
 /// Writes a consistent backup of the running cluster to a new directory.
 ///
-/// The backup contains every write acknowledged before the time that it reports, and each transaction completely or not
-/// at all. After an interruption, the same command resumes the same snapshot, or starts over if it cannot.
+/// The backup contains every write acknowledged before the command began, and each transaction completely or not at all.
+/// It replaces an unfinished backup in the directory.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe backup --endpoints 127.0.0.1:7401 monday")]
 pub struct BackupArgs {
@@ -38,12 +38,15 @@ pub struct BackupArgs {
     /// Read all files back at the end and verify their checksums.
     #[arg(long)]
     verify: bool,
+    /// Continue the unfinished backup in the directory, if possible. It then lacks the writes since its first run.
+    #[arg(long)]
+    resume: bool,
 }
 
 /// Restores a backup into a cluster that has no rows in the backup's range.
 ///
 /// All files are verified first. The cluster may have any number of nodes. Keep applications away until the restore has
-/// finished. Use `floe delete` to empty a range.
+/// finished.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe restore --verify monday\n  floe restore --endpoints 127.0.0.1:7401 monday"
@@ -51,22 +54,26 @@ pub struct BackupArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     common: CommonArgs,
-    /// Only verify the files. This does not need a cluster.
+    /// Only verify the files, and that the backup covers --prefix. This does not need a cluster.
     #[arg(long, conflicts_with = "resume")]
     verify: bool,
     /// Resume an interrupted restore. The cluster may already have rows, provided that all came from this backup.
     #[arg(long)]
     resume: bool,
+    /// Delete the cluster's rows in the range first, once the backup is known to be intact and to have rows for it.
+    #[arg(long, conflicts_with_all = ["verify", "resume"])]
+    replace: bool,
     /// Don't set the backup's TTLs. The cluster's own rules still apply to the restored rows.
     #[arg(long, conflicts_with = "verify")]
     without_ttls: bool,
 }
 
-pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {
+pub fn backup(BackupArgs { common, verify, resume }: &BackupArgs) -> Result<(), Failure> {
     let client = common.cluster.client()?;
     let dir = &common.dir;
-    let options = common.options()?;
-    let done = with_progress("the same command", |show| backup::create(&client, dir, &options, show))?;
+    let mut options = common.options()?;
+    options.resume = *resume;
+    let done = with_progress("--resume", |show| backup::create(&client, dir, &options, show))?;
     print_message(&format!(
         "{} of {} {} in {}\n",
         counted(done.rows, "row"),
@@ -81,15 +88,19 @@ pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure>
     if *verify { common.verify().map(drop) } else { Ok(()) }
 }
 
-pub fn restore(RestoreArgs { common, verify, resume, without_ttls }: &RestoreArgs) -> Result<(), Failure> {
+pub fn restore(
+    RestoreArgs { common, verify, resume, replace, without_ttls }: &RestoreArgs,
+) -> Result<(), Failure> {
     if *verify {
         return Ok(crate::print(&describe_snapshot_time(&common.verify()?))?);
     }
     let client = common.cluster.client()?;
     let mut options = common.options()?;
     options.resume = *resume;
+    options.replace = *replace;
     options.without_ttls = *without_ttls;
-    let done = with_progress("--resume", |show| backup::restore(&client, &common.dir, &options, show))?;
+    let again = if *replace { "the same command" } else { "--resume" };
+    let done = with_progress(again, |show| backup::restore(&client, &common.dir, &options, show))?;
     print_message(&format!("{} restored\n{}", counted_are(done.rows, "row"), describe_snapshot_time(&done)));
     if done.refused_pins.is_empty() {
         return Ok(());
@@ -100,6 +111,11 @@ pub fn restore(RestoreArgs { common, verify, resume, without_ttls }: &RestoreArg
 
 impl CommonArgs {
     fn options(&self) -> Result<Options, String> {
+        if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
+            return Err(
+                "--prefix is empty. Is a shell variable unset? To select every key, omit the option".into()
+            );
+        }
         let mut options = Options::default();
         options.range =
             RangeArgs { prefix: self.prefix.clone(), ..RangeArgs::default() }.parse_unchecked()?;
@@ -115,6 +131,12 @@ impl CommonArgs {
             counted(done.rows, "row"),
             counted(done.files, "file")
         ));
+        let covered = done.range.clone().expect("the manifest has been read");
+        print_message(&format!("it covers {}\n", backup::describe_range(&covered)));
+        let range = self.options()?.range;
+        if self.prefix.is_some() && !covered.covers(&range) {
+            return Err(Failure::Negative(BackupError::NotCovered { range, covered }.to_string()));
+        }
         Ok(done)
     }
 }
@@ -149,11 +171,12 @@ fn with_progress(
     });
     done.map_err(|error| match error {
         BackupError::NotEmpty(_) => {
-            Failure::Negative(format!("{error} ({resume_with})\n      `floe delete` empties a range"))
+            Failure::Negative(format!("{error} ({resume_with})\n      --replace deletes the range first"))
         }
-        BackupError::Damaged { .. } | BackupError::ForeignRow(_) | BackupError::NoRows(_) => {
-            Failure::Negative(error.to_string())
-        }
+        BackupError::Damaged { .. }
+        | BackupError::ForeignRow(_)
+        | BackupError::NoRows(_)
+        | BackupError::NotCovered { .. } => Failure::Negative(error.to_string()),
         _ if error.is_retryable() => Failure::Error(format!("{error}\n      resume with {resume_with}")),
         _ => Failure::Error(error.to_string()),
     })

@@ -7,7 +7,7 @@ mod output;
 
 use crate::Failure;
 use crate::cluster::Cluster;
-use crate::data::formats::Format;
+use crate::data::formats::{Format, check_compression};
 use crate::interrupt::Interrupt;
 use crate::key_range::RangeArgs;
 use crate::output::{counted, counted_are};
@@ -80,7 +80,14 @@ struct Progress {
     unreadable: Option<KeyRange>,
 }
 
-pub fn run(args: ExportArgs) -> Result<(), Failure> {
+pub fn run(mut args: ExportArgs) -> Result<(), Failure> {
+    if let Some(file) = &args.output {
+        check_compression(file)?;
+        if !args.values {
+            args.format = Some(Format::to_write(file, args.format)?);
+        }
+    }
+
     // Catch signals only when writing to a file. Ctrl-C also kills the program at the other end of a pipe, so there
     // is no way to know which rows it kept and where to resume.
     let interrupt = if Output::is_file(args.output.as_deref()) {
@@ -170,8 +177,7 @@ fn describe_read_error(error: &ReadError, pages: &Pages) -> String {
 
 /// The output format, or `None` if only the values are written.
 fn output_format(args: &ExportArgs) -> Option<Format> {
-    let by_extension = args.output.as_deref().and_then(Format::of_file);
-    (!args.values).then(|| args.format.or(by_extension).unwrap_or(Format::Ndjson))
+    (!args.values).then(|| args.format.unwrap_or(Format::Ndjson))
 }
 
 /// Formats a row as CSV. Fails if the key or value is not text.

@@ -10,6 +10,10 @@ use floe::cli::rows::{Format, escape, line};
 use floe::{KEY_BYTES_MAX, ReadError, Row, ScanOptions, VALUE_BYTES_MAX, WriteError};
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
+use std::os::unix::ffi::OsStringExt;
+
+/// How many rows `floe scan` prints on a terminal, unless it has a limit.
+const TERMINAL_ROWS: usize = 100;
 
 /// Formats the error of a failed call, adding a hint after a timeout.
 fn with_timeout_hint(error: impl std::fmt::Display, timed_out: bool) -> String {
@@ -51,7 +55,12 @@ pub fn put(args: PutArgs) -> Result<(), Failure> {
         std::io::stdin()
             .read_to_end(&mut value)
             .map_err(|error| format!("reading standard input: {error}"))?;
-        value
+        if args.encoding.hex {
+            // `floe get --hex` ends its output with a line feed.
+            args.encoding.decode_value(OsString::from_vec(value.trim_ascii().to_vec()))?
+        } else {
+            value
+        }
     } else {
         args.encoding.decode_value(args.value)?
     };
@@ -181,9 +190,9 @@ pub struct ScanArgs {
     /// End of the range: this key and later ones are not printed.
     #[arg(long, allow_negative_numbers = true)]
     end: Option<OsString>,
-    /// Print at most this many rows; 0 prints all.
-    #[arg(long, default_value_t = 100)]
-    limit: usize,
+    /// Print at most this many rows; 0 prints all [default: 100 on a terminal, and otherwise all].
+    #[arg(long)]
+    limit: Option<usize>,
     /// Print from the last key to the first.
     #[arg(long)]
     reverse: bool,
@@ -194,7 +203,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     let range =
         RangeArgs { encoding, prefix: args.prefix, start: args.start, end: args.end }.parse_unchecked()?;
     let options = ScanOptions::range(range.start, range.end);
-    let options = ScanOptions { limit: args.limit, reverse: args.reverse, ..options };
+    let limit = args.limit.unwrap_or(if std::io::stdout().is_terminal() { TERMINAL_ROWS } else { 0 });
+    let options = ScanOptions { limit, reverse: args.reverse, ..options };
     let mut pages = args.cluster.client()?.pages(options);
 
     let mut printed = 0;
@@ -233,8 +243,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
         has_received_page = true;
     }
 
-    if args.limit > 0 && printed == args.limit {
-        eprintln!("the output ends after {}; --limit 0 prints all", counted(args.limit, "row"));
+    if limit > 0 && printed == limit {
+        eprintln!("the output ends after {}; --limit 0 prints all", counted(limit, "row"));
     }
     Ok(())
 }

@@ -27,15 +27,18 @@ pub struct TtlArgs {
     cluster: Cluster,
     #[command(flatten)]
     encoding: ByteEncoding,
-    /// The key prefix of the range; with --end, its first key.
+    /// The key prefix of the range; with --end or --to-end, its first key.
     #[arg(allow_negative_numbers = true, requires = "change")]
     prefix: Option<OsString>,
     /// A number and a unit: s, m, h or d.
     #[arg(value_parser = parse_duration)]
     duration: Option<Duration>,
-    /// The first key after the range; "" = no upper bound.
+    /// The first key after the range.
     #[arg(long, requires = "range", allow_negative_numbers = true, value_name = "KEY")]
     end: Option<OsString>,
+    /// Let the range extend from its first key to the end of the key space.
+    #[arg(long, requires = "prefix", conflicts_with = "end")]
+    to_end: bool,
     /// Set or remove the rule for every key of the cluster; with --end, for every key below that one.
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     all: Option<Option<Duration>>,
@@ -61,12 +64,16 @@ pub fn run(args: TtlArgs) -> Result<(), Failure> {
     if has_range && ttl.is_some() == args.remove {
         return Err("--all needs either a duration or --remove".into());
     }
-    let range = RangeArgs::positional(args.encoding, args.prefix, args.end);
-    let range = match ttl {
-        // Removing a rule deletes no rows and requires an exact match of the range, so empty bounds are harmless.
-        None => range.parse(EmptyBound::Allow, EmptyBound::Allow)?,
-        Some(_) => range.parse(EmptyBound::Reject, EmptyBound::Warn)?,
-    };
+    // Removing a rule deletes no rows and requires an exact match of the range, so empty bounds are harmless.
+    let empty_bound = if ttl.is_some() { EmptyBound::Reject } else { EmptyBound::Allow };
+    if ttl.is_some() && args.end.as_ref().is_some_and(|end| end.is_empty()) {
+        return Err(
+            "--end is empty. Is a shell variable unset? For a range without an end, use --to-end".into()
+        );
+    }
+    let end = if args.to_end { Some(OsString::new()) } else { args.end };
+    let range =
+        RangeArgs::positional(args.encoding, args.prefix, end).parse(empty_bound, EmptyBound::Allow)?;
 
     let client = args.cluster.admin_client()?;
     report_removed_rules(&client.admin());
@@ -115,8 +122,7 @@ fn change(
     Ok(client.admin().set_ttl_blocking(range, ttl)?)
 }
 
-/// Prints the rules that a recovery has removed. Errors are ignored, because an older cluster does not support the
-/// request and has no such rules.
+/// Prints the rules that a recovery has removed. Errors are ignored, because the command's next request reports them.
 pub fn report_removed_rules(admin: &Admin) {
     for rule in admin.removed_ttls().wait().unwrap_or_default() {
         eprintln!("the recovery of the meta shard has removed the rule {rule}; `floe ttl` sets it again");

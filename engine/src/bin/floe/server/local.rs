@@ -84,6 +84,7 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     // Otherwise a full pipe would block the loop that passes signals on to the nodes.
     crate::output::spool()?;
 
+    floe::paths::check_no_tilde(&args.dir)?;
     fs::create_dir_all(&args.dir)
         .map_err(|error| format!("can't create {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;

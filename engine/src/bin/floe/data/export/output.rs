@@ -113,16 +113,19 @@ impl Output {
 
         let name = path.display().to_string();
         let fail = |error: std::io::Error| format!("can't write to {name}: {error}");
-        // Resolve symbolic links, so that the rename replaces the target and the link is preserved.
-        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let existing = path.metadata().ok();
-        if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
-            // A pipe or a device is written directly. For a directory, the open fails.
-            let sink = OpenOptions::new().write(true).open(&path).map_err(fail)?;
-            let compressor = Compressor::new(&path, Box::new(sink)).map_err(fail)?;
+        if is_descriptor(path) || path.metadata().is_ok_and(|existing| !existing.is_file()) {
+            // A pipe or a device is written directly, and so is a file that the shell has opened, perhaps with `>>`.
+            // For a directory, the open fails.
+            let sink = OpenOptions::new().append(true).open(path).map_err(fail)?;
+            let compressor = Compressor::new(path, Box::new(sink)).map_err(fail)?;
             return Ok(Self { writer: Some(BufWriter::new(compressor)), target: None, name });
         }
 
+        // The name that the user gave selects the compression, whatever a link's target is called.
+        let named = path;
+        // Resolve symbolic links, so that the rename replaces the target and the link is preserved.
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let existing = path.metadata().ok();
         let mut part = path.clone().into_os_string();
         part.push(".floe-part");
         let file = open_part(Path::new(&part), append)?;
@@ -131,7 +134,7 @@ impl Output {
             file.set_permissions(existing.permissions()).map_err(fail)?;
         }
         let sink = Box::new(file.try_clone().map_err(fail)?);
-        let compressor = Compressor::new(&path, sink).map_err(fail)?;
+        let compressor = Compressor::new(named, sink).map_err(fail)?;
         let target = Some(TargetFile { path, part: part.into(), file });
         Ok(Self { writer: Some(BufWriter::new(compressor)), target, name })
     }
@@ -202,6 +205,17 @@ impl Output {
             let _ = std::fs::remove_file(&target.part);
         }
     }
+}
+
+/// Whether the path leads to an open file descriptor, as `/dev/stdout` and `/dev/fd/3` do.
+fn is_descriptor(path: &Path) -> bool {
+    /// Linux follows no more symbolic links than this.
+    const LINKS_MAX: usize = 40;
+    let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+    std::iter::successors(Some(path.to_owned()), follow).take(LINKS_MAX).any(|link| {
+        let folder = link.parent().and_then(|folder| folder.canonicalize().ok());
+        folder.is_some_and(|folder| folder.starts_with("/proc") && folder.ends_with("fd"))
+    })
 }
 
 fn open_part(part: &Path, append: Option<u64>) -> Result<File, String> {
