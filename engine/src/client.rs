@@ -176,7 +176,7 @@ impl Client {
             return Err(self.spans_shards(boundary));
         }
         let boundary = descriptor.range.end.clone();
-        if !boundary.is_empty() && batch.range_ends().any(|end| *end > boundary) {
+        if !boundary.is_empty() && batch.range_ends().any(|end| end.is_empty() || *end > boundary) {
             return Err(self.spans_shards(boundary));
         }
         self.start_write(descriptor.shard, RoutingKey::UpTo(boundary), || {
@@ -288,6 +288,20 @@ fn decide_write(answer: Response) -> Result<WriteOutcome, WriteError> {
         Response::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_rejection, WriteError::OutcomeUnknown)),
     }
+}
+
+/// Like [`decide_write`], for a batch without conditions. Its caller has no reason to look at the outcome.
+fn decide_plain_batch(response: Response) -> Result<WriteOutcome, WriteError> {
+    decide_write(require_applied(response)?)
+}
+
+/// Turns the failed addition or mutation of a batch without conditions into an error.
+fn require_applied(response: Response) -> Result<Response, WriteError> {
+    let Response::ConditionFailed { condition } = response else { return Ok(response) };
+    Err(WriteError::Refused(format!(
+        "nothing was written, because addition or mutation {condition} of the batch has failed: a counter is not a \
+         decimal integer, its sum overflows 64 bits, or the results of the mutations exceed 1 MiB"
+    )))
 }
 
 fn decide_unconditional(answer: Response) -> Result<u64, WriteError> {

@@ -63,7 +63,7 @@ fn clients_batches_and_scans_accept_the_same_key_and_value_types() {
     write(&client, &number, b"array");
     write(&client, &shared, &cow);
     write(&client, &"twice", &&list);
-    write_slice(&client, &list, "a slice").expect("nothing is wrong");
+    write_slice(&client, &list, "a slice").expect("nothing is wrong").written().unwrap();
     let end = String::from("u");
     let whole = text.clone();
     let rows = |options| client.scan_blocking(options).expect("nothing is wrong").len();
@@ -229,6 +229,6 @@ fn custom_state_machine_needs_only_the_floe_crate() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines: floe::MachineFactory = Arc::new(|_shard| Box::new(Nothing));
     let engine = Engine::open_with(Config::embedded(dir.path()), machines).expect("nothing is wrong");
-    engine.client().command_blocking("any", b"thing").expect("nothing is wrong");
+    engine.client().command_blocking("any", b"thing").expect("nothing is wrong").written().unwrap();
     assert_eq!(engine.client().get_blocking("any"), Ok(None));
 }

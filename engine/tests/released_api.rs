@@ -251,8 +251,8 @@ fn state_machine_with_only_the_required_methods_works() {
         if round == 1 {
             assert_eq!(client.get_blocking("last").expect("nothing is wrong").as_deref(), Some(&[0][..]));
         }
-        client.command_blocking("any", &[round]).expect("nothing is wrong");
-        client.command("any", &[round]).wait().expect("nothing is wrong");
+        client.command_blocking("any", &[round]).expect("nothing is wrong").written().unwrap();
+        client.command("any", &[round]).wait().expect("nothing is wrong").written().unwrap();
         engine.shutdown();
     }
 }

@@ -69,10 +69,10 @@ fn write_part(client: &Client, part: u32) -> Result<(), Box<dyn Error>> {
         if row % 7 == 0 {
             batch.if_absent(key(row) + "!").delete(key(row));
         }
-        client.write_blocking(&batch)?;
+        client.write_blocking(&batch)?.written()?;
     }
     let mut range = WriteBatch::new();
     range.delete_range(key(part * 50 + 20), key(part * 50 + 28));
-    client.write_blocking(&range)?;
+    client.write_blocking(&range)?.written()?;
     Ok(())
 }

@@ -45,6 +45,7 @@ impl ClusterError {
 /// The outcome of a write that its shard has executed: either it was applied, or one of its conditions failed.
 /// [`WriteOutcome::written`] turns a failed condition into an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use = "a condition may have failed"]
 pub enum WriteOutcome {
     /// The write was applied.
     Written {

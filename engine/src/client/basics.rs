@@ -3,7 +3,7 @@
 use super::call::{WaitMode, complete};
 use super::remote::{ConnectError, Connector};
 use super::scan::{Pages, ScanOptions};
-use super::{Backend, Call, Client, decide_get, decide_write};
+use super::{Backend, Call, Client, decide_get, decide_plain_batch, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
 use crate::node_handle::NodeHandle;
 use crate::tls::Tls;
@@ -99,7 +99,8 @@ impl Client {
     /// belong to one shard.
     ///
     /// A failed condition is reported as an outcome, not as an error, so `?` alone would ignore it. Call
-    /// [`WriteOutcome::written`] to turn it into an error.
+    /// [`WriteOutcome::written`] to turn it into an error. A batch without conditions is always either applied or an
+    /// error.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -113,7 +114,10 @@ impl Client {
     /// # Errors
     /// `WriteError::SpansShards` if the keys are in different shards. See `WriteError` for the others.
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
-        Call::new(self.start_batch(batch), decide_write)
+        Call::new(
+            self.start_batch(batch),
+            if batch.has_conditions() { decide_write } else { decide_plain_batch },
+        )
     }
 
     /// Blocking version of [`Client::write`].

@@ -1,6 +1,6 @@
 //! Atomic counters, and exactly-once writes.
 
-use super::{Call, Client, decide_write};
+use super::{Call, Client, decide_write, require_applied};
 use crate::error::{WriteError, WriteOutcome};
 use floe_core::op::Response;
 use floe_core::routing::once::ClientSession;
@@ -75,7 +75,9 @@ impl Client {
 
     /// Like [`Client::write`], but also returns the new values of the counters that the batch adds to.
     pub fn write_with_sums(&self, batch: &WriteBatch) -> Call<Receipt, WriteError> {
-        Call::new(self.start_batch(batch), receipt)
+        let decide =
+            if batch.has_conditions() { receipt } else { |response| receipt(require_applied(response)?) };
+        Call::new(self.start_batch(batch), decide)
     }
 }
 

@@ -13,7 +13,7 @@ use floe_core::routing::routed_request::RoutingKey;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::request::Rejection;
-use floe_shard::{KeyRange, WriteBatch, encode};
+use floe_shard::{CommandError, KeyRange, WriteBatch, encode};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::time::Duration;
@@ -115,7 +115,7 @@ impl Client {
     }
 
     /// Like [`Client::delete_range`], for all keys that start with `prefix`. **This is not atomic.** An empty
-    /// prefix deletes every key.
+    /// prefix is rejected, because it is usually a missing id. To delete every key, pass `..` to `delete_range`.
     ///
     /// # Errors
     /// See [`DeleteRangeError`].
@@ -123,7 +123,7 @@ impl Client {
         &self,
         prefix: P,
     ) -> impl Future<Output = Result<(), DeleteRangeError>> + Send + use<P> {
-        self.delete_range(with_prefix(prefix.as_ref()))
+        self.clone().delete_prefixed(Bytes::copy_from_slice(prefix.as_ref()), WaitMode::Async)
     }
 
     /// Blocking version of [`Client::delete_prefix`].
@@ -131,7 +131,20 @@ impl Client {
     /// # Errors
     /// See [`DeleteRangeError`].
     pub fn delete_prefix_blocking(&self, prefix: impl AsRef<[u8]>) -> Result<(), DeleteRangeError> {
-        self.delete_range_blocking(with_prefix(prefix.as_ref()))
+        complete(self.clone().delete_prefixed(Bytes::copy_from_slice(prefix.as_ref()), WaitMode::Blocking))
+    }
+
+    async fn delete_prefixed(self, prefix: Bytes, wait_mode: WaitMode) -> Result<(), DeleteRangeError> {
+        if prefix.is_empty() {
+            // The range is empty, so that a caller who continues with what remains deletes nothing either.
+            let remaining = KeyRange { start: "\0".into(), end: "\0".into() };
+            return Err(DeleteRangeError {
+                cause: CommandError::EmptyPrefix.into(),
+                remaining,
+                is_partial: false,
+            });
+        }
+        self.delete_all(half_open(&with_prefix(&prefix)), wait_mode).await
     }
 
     async fn delete_all(self, range: Option<KeyRange>, wait_mode: WaitMode) -> Result<(), DeleteRangeError> {

@@ -3,7 +3,7 @@
 
 pub(super) mod snapshot;
 
-use super::{Backend, Call, Client};
+use super::{Backend, Call, Client, require_applied};
 use crate::dispatch::SinkPort;
 use crate::error::{CommitOutcome, TransactError, WriteError};
 use floe_core::routing::port::Port;
@@ -129,7 +129,12 @@ impl Client {
     /// # Errors
     /// See `WriteError`. A failed condition is reported as an outcome, not as an error.
     pub fn write_across(&self, batch: &WriteBatch) -> Call<CommitOutcome, WriteError> {
-        Call::new(self.caller().begin_commit(batch.into()), commit_outcome)
+        let decide = if batch.has_conditions() {
+            commit_outcome
+        } else {
+            |response| commit_outcome(require_applied(response)?)
+        };
+        Call::new(self.caller().begin_commit(batch.into()), decide)
     }
 
     /// Blocking version of [`Client::write_across`].

@@ -103,6 +103,9 @@ pub enum CommandError {
     /// A mutation's operand, or the end of its integer, has this many bytes, which is more than 1 MiB.
     #[error("a mutation of {0} bytes is too large: at most {MUTATED_BYTES_MAX} are allowed")]
     MutationTooLarge(usize),
+    /// The prefix to delete is empty, which is usually a missing id.
+    #[error("the prefix to delete is empty; to delete every key, pass the range `..` instead")]
+    EmptyPrefix,
 }
 
 /// A builder for an atomic batch of conditions and writes.
@@ -157,18 +160,18 @@ impl WriteBatch {
     /// Adds to a counter, which is a key whose value is an `i64` in decimal, such as `-17`. A missing key counts as
     /// 0.
     ///
-    /// If the value is anything else, or the sum overflows, the batch changes nothing, and the addition is reported
-    /// as a failed condition. Additions are numbered after the batch's conditions. For example, in a batch with two
-    /// conditions, the first addition is condition 2.
+    /// If the value is anything else, or the sum overflows, the batch changes nothing. A batch without conditions then
+    /// fails with an error. Otherwise the addition is reported as a failed condition, numbered after the batch's own.
+    /// For example, in a batch with two conditions, the first addition is condition 2.
     pub fn add<K>(&mut self, key: impl Data<K>, amount: i64) -> &mut Self {
         self.additions.push(self.effects.len() as u32);
         self.put(key, &amount.to_le_bytes())
     }
 
-    /// Applies a [`Mutation`] to a key's value. The batch then has the limits of a
-    /// batch across shards, even in one shard. For example, its range deletes need an end.
+    /// Applies a [`Mutation`] to a key's value. The batch then has the limits of a batch across shards, even in one
+    /// shard. For example, its range deletes need an end.
     ///
-    /// If the result is too large, the batch changes nothing, and the mutation is reported as a failed condition.
+    /// If the result is too large, the batch changes nothing, and fails as it does for an [addition](Self::add).
     /// Mutations are numbered together with the additions.
     pub fn mutate<K>(&mut self, key: impl Data<K>, mutation: Mutation) -> &mut Self {
         self.has_mutations = true;
@@ -180,10 +183,10 @@ impl WriteBatch {
         self.push_effect(OwnedEffect::Delete(key.into_bytes()))
     }
 
-    /// Removes every key from `start` (inclusive) to `end` (exclusive). An empty `end` means the end of the shard.
+    /// Removes every key from `start` (inclusive) to `end` (exclusive). An empty `end` means no upper bound.
     ///
-    /// Both bounds must be in the same shard, and a split can move a shard's end. Use `Client::delete_range` to
-    /// delete across shards.
+    /// The whole range must be in one shard, so a range without an end must be in the last one. Use
+    /// `Client::delete_range` to delete across shards.
     pub fn delete_range<S, E>(&mut self, start: impl Data<S>, end: impl Data<E>) -> &mut Self {
         self.push_effect(OwnedEffect::DeleteRange(start.into_bytes(), end.into_bytes()))
     }
@@ -246,6 +249,11 @@ impl WriteBatch {
         FIXED_BYTES + self.data_bytes + overhead
     }
 
+    /// Whether the batch has a condition. Without one, it is either applied or fails with an error.
+    pub fn has_conditions(&self) -> bool {
+        !self.conditions.is_empty()
+    }
+
     /// Whether the batch has neither conditions nor effects.
     pub fn is_empty(&self) -> bool {
         self.conditions.is_empty() && self.effects.is_empty()
@@ -266,10 +274,10 @@ impl WriteBatch {
         conditions.chain(self.effects.iter().map(OwnedEffect::key))
     }
 
-    /// The end keys of the batch's range deletes, except those that extend to the end of the shard.
+    /// The end keys of the batch's range deletes. An empty one means no upper bound.
     pub fn range_ends(&self) -> impl Iterator<Item = &Bytes> {
         self.effects.iter().filter_map(|effect| match effect {
-            OwnedEffect::DeleteRange(_, end) if !end.is_empty() => Some(end),
+            OwnedEffect::DeleteRange(_, end) => Some(end),
             _ => None,
         })
     }

@@ -239,7 +239,7 @@ fn change_in_any_scanned_page_fails_commit_despite_many_deleted_rows() {
         puts.put(key, vec![0; 600 << 10]);
     }
     for batch in [puts, deletes].iter() {
-        client.write_blocking(batch).unwrap();
+        client.write_blocking(batch).unwrap().written().unwrap();
     }
     for (changed, reverse) in
         [("f", false), ("a", false), ("e", false), ("f", true), ("a", true), ("d", true)]

@@ -140,8 +140,10 @@ fn every_kind_of_call_is_routed_when_the_map_exceeds_a_frame() {
     assert_eq!(keys(upper().reverse()), [IN_FOURTH, IN_THIRD]);
     let parted = test_node.client().write_blocking(WriteBatch::new().delete(IN_THIRD).delete(IN_FOURTH));
     assert_eq!(parted, Err(WriteError::SpansShards { boundary: Bytes::from_static(b"\xC0\0") }));
-    test_node.client().write_blocking(WriteBatch::new().delete_range(IN_THIRD, "")).unwrap();
-    assert_eq!(keys(upper()), [IN_FOURTH], "an empty end is the end of the shard");
+    let delete_from = |key| test_node.client().write_blocking(WriteBatch::new().delete_range(key, ""));
+    assert_eq!(delete_from(IN_THIRD), parted, "an empty end is beyond the end of the shard");
+    delete_from(IN_FOURTH).unwrap().written().unwrap();
+    assert_eq!(keys(upper()), [IN_THIRD]);
     test_node.client().admin().transfer_leadership(ShardId(4), NodeId(1)).wait().unwrap();
     let unknown =
         |client: &Client| client.admin().transfer_leadership(ShardId(99), NodeId(1)).wait().unwrap_err();

@@ -121,3 +121,22 @@ fn unknown_outcome_is_retryable_only_for_idempotent_calls() {
         );
     }
 }
+
+#[test]
+fn batch_without_conditions_is_applied_or_fails() {
+    let cluster = start_cluster(1, |node| node);
+    for client in clients(&cluster) {
+        client.put_blocking("count", "7\n").unwrap();
+        client.put_blocking("history", vec![b'x'; 1 << 20]).unwrap();
+        let mut with_counter = WriteBatch::new();
+        with_counter.put("order", "paid").add("count", 1);
+        let mut with_mutation = WriteBatch::new();
+        with_mutation.put("order", "paid").mutate("history", floe::Mutation::Append("paid".into()));
+        for batch in [with_counter, with_mutation] {
+            assert_matches!(client.write_blocking(&batch), Err(WriteError::Refused(_)));
+            assert_matches!(client.write_with_sums(&batch).wait(), Err(WriteError::Refused(_)));
+            assert_matches!(client.write_across_blocking(&batch), Err(WriteError::Refused(_)));
+        }
+        assert_eq!(client.get_blocking("order"), Ok(None));
+    }
+}

@@ -57,7 +57,12 @@ fn range_delete_spans_shards_and_respects_its_bounds() {
         assert_eq!(all_keys(&client), ["a", "b", "d", "f"]);
         client.delete_range_blocking("b"..).unwrap();
         assert_eq!(all_keys(&client), ["a"]);
-        client.delete_prefix_blocking("").unwrap();
+        let rejected = client.delete_prefix_blocking("").unwrap_err();
+        client.delete_range_blocking(rejected.remaining).unwrap();
+        let to_the_end = client.write_blocking(floe::WriteBatch::new().delete_range("a", ""));
+        assert_eq!(to_the_end, Err(floe::WriteError::SpansShards { boundary: "b".into() }));
+        assert_eq!(all_keys(&client), ["a"]);
+        client.delete_range_blocking(..).unwrap();
         assert!(all_keys(&client).is_empty());
     }
 }

@@ -23,7 +23,7 @@ fn scan_dropped_during_first_page_releases_its_view() {
     for row in 0..20 {
         batch.put(format!("rows/{row}"), vec![7; 1000]);
     }
-    cluster.client(1).with_timeout(GUARD).write_blocking(&batch).unwrap();
+    cluster.client(1).with_timeout(GUARD).write_blocking(&batch).unwrap().written().unwrap();
     for client in clients(&cluster) {
         let scan = || client.scan_prefix("rows/").page_bytes(4096);
         for _row in scan() {}

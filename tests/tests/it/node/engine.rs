@@ -349,7 +349,7 @@ fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
         engine = Engine::open(config.clone()).unwrap();
     }
     let client = engine.client();
-    client.write_blocking(WriteBatch::new().delete_range(key(100), key(2900))).unwrap();
+    client.write_blocking(WriteBatch::new().delete_range(key(100), key(2900))).unwrap().written().unwrap();
     assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 200);
 }
 

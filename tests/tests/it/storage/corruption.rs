@@ -498,6 +498,8 @@ fn salvage_drops_only_unreadable_range_of_sole_replica() {
     cluster
         .client(1)
         .write_blocking(WriteBatch::new().if_equals(key(CORRUPT_ROW), VALUE.to_vec()).put("b", ""))
+        .unwrap()
+        .written()
         .unwrap();
     let (status, output) = salvage(&cluster, &["--drop", "1"]);
     assert!(status == Some(2) && output.contains("in use"), "{output}");
@@ -515,7 +517,7 @@ fn salvage_drops_only_unreadable_range_of_sole_replica() {
     let client = cluster.client(1);
     let left = client.scan_blocking(ScanOptions::prefix("a")).unwrap().into_iter().map(|row| row.key);
     assert!(left.eq((0..ROWS).filter(|&row| row != CORRUPT_ROW).map(key)));
-    client.write_blocking(WriteBatch::new().add(key(CORRUPT_ROW), 1)).unwrap();
+    client.write_blocking(WriteBatch::new().add(key(CORRUPT_ROW), 1)).unwrap().written().unwrap();
     client.admin().compact_blocking(.., |_| ()).unwrap();
     assert_eq!(faults(cluster.engine(1)), "");
 }

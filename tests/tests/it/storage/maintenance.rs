@@ -18,7 +18,7 @@ fn fill(client: &Client, prefix: &str) {
         for row in first..first + 100 {
             batch.put(format!("{prefix}{row:03}"), vec![7; 996]);
         }
-        eventually(|| client.write(&batch).wait());
+        eventually(|| client.write(&batch).wait()).written().unwrap();
     }
 }
 

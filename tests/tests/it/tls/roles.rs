@@ -41,6 +41,8 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
     assert_eq!(client.exactly_once().add_blocking("b/1", 1), Ok(8));
     client
         .write_blocking(WriteBatch::new().if_absent("b/2").put("b/2", "").delete_range("b/3", "b0"))
+        .unwrap()
+        .written()
         .unwrap();
 
     let lacks = "client \"shop\" lacks `write` on key \"a/1\"; its role is `read:a/,write:b/`";

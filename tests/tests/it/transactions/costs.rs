@@ -48,7 +48,7 @@ fn scan_between_range_deletes_takes_linear_time() {
     for user in 0..8192 {
         batch.put(format!("users/{user:04}/name"), "");
     }
-    client.write_blocking(&batch).unwrap();
+    client.write_blocking(&batch).unwrap().written().unwrap();
 
     // Both halves scan the same number of rows, in 16 transactions and in one.
     let [in_many, in_one] = [512, 8192].map(|users| {

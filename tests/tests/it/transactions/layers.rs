@@ -66,7 +66,11 @@ fn reads_survive_splits_merges_and_leader_changes_unless_rows_changed() {
             unaffected.put("a", change);
             unaffected.commit_blocking().unwrap();
 
-            client.write_blocking(WriteBatch::new().put("m1", "").put("m3", "").delete("k2")).unwrap();
+            client
+                .write_blocking(WriteBatch::new().put("m1", "").put("m3", "").delete("k2"))
+                .unwrap()
+                .written()
+                .unwrap();
             for tx in [&of_key, &of_gap, &of_range] {
                 assert_eq!(read_new_row(tx, &client), Err(TransactError::Conflict), "{change}");
             }
@@ -404,7 +408,13 @@ fn transaction_deletes_and_counts_follow_rust_range_semantics() {
     };
     assert_eq!(remaining_after(&|tx| tx.delete_prefix("a")), 4);
     assert_eq!(remaining_after(&|tx| tx.delete_prefix([0xFF])), 4);
-    assert_eq!(remaining_after(&|tx| tx.delete_prefix("")), 0);
+    assert_eq!(remaining_after(&|tx| tx.try_delete_range(..).unwrap()), 0);
+    let without_id = client.begin();
+    without_id.delete_prefix("");
+    assert_eq!(
+        without_id.commit_blocking(),
+        Err(floe::WriteError::Invalid(floe::CommandError::EmptyPrefix).into())
+    );
     assert_eq!(remaining_after(&|tx| tx.try_delete_range("h"..).unwrap()), 2);
     assert_eq!(remaining_after(&|tx| tx.try_delete_range(..="h").unwrap()), 3);
     assert_eq!(remaining_after(&|tx| tx.try_delete_range("a".."").unwrap()), 6);

@@ -111,7 +111,11 @@ fn new_node_accepts_mutation_as_first_call() {
     for start in 1..=2 {
         let engine = Engine::builder(dir.path()).open().unwrap();
         let client = engine.client().with_timeout(GUARD);
-        client.write_blocking(WriteBatch::new().mutate("a", Mutation::Append("x".into()))).unwrap();
+        client
+            .write_blocking(WriteBatch::new().mutate("a", Mutation::Append("x".into())))
+            .unwrap()
+            .written()
+            .unwrap();
         assert_eq!(client.get_blocking("a"), Ok(Some("x".repeat(start).into())));
     }
 }
@@ -148,7 +152,7 @@ fn exactly_once_mutations_apply_once_under_kills_and_splits() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     let client = cluster.client().with_timeout(GUARD).exactly_once();
-    client.write_blocking(WriteBatch::new().put("a", "t").put("z", "t")).unwrap();
+    client.write_blocking(WriteBatch::new().put("a", "t").put("z", "t")).unwrap().written().unwrap();
     let writes = AtomicUsize::new(0);
     let commits = AtomicUsize::new(0);
     let has_ended = AtomicBool::new(false);
@@ -191,7 +195,11 @@ fn exactly_once_mutations_apply_once_under_kills_and_splits() {
 fn transaction_reads_its_own_mutations() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
-    client.write_blocking(WriteBatch::new().put("a1", "x").put("a2", "y").put("a3", "b")).unwrap();
+    client
+        .write_blocking(WriteBatch::new().put("a1", "x").put("a2", "y").put("a3", "b"))
+        .unwrap()
+        .written()
+        .unwrap();
     let tx = client.begin();
     tx.mutate("a1", Mutation::CompareAndDelete("x".into()));
     tx.mutate("a2", Mutation::CompareAndDelete("x".into()));

@@ -192,7 +192,7 @@ fn long_report_ends_over_budget_and_short_queries_survive() {
         for row in 0..rows {
             batch.put(row.to_string(), vec![round; 256 << 10]);
         }
-        eventually(|| client.write_blocking(&batch));
+        eventually(|| client.write_blocking(&batch)).written().unwrap();
         let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
         client.admin().compact_blocking(.., |_| {}).unwrap();
         snapshot

@@ -75,7 +75,7 @@ fn restore_pins_no_split_range_as_one_shard_before_writing_rows() {
     let client = target.client(1);
     interrupt_at("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
     assert_eq!(client.admin().status().wait().unwrap().pins, [pin]);
-    client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap();
+    client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap().written().unwrap();
     assert_eq!(boundaries(&target), ["c", "g", "n", "t"]);
 }
 

@@ -76,9 +76,13 @@ impl Transaction {
         self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
     }
 
-    /// Deletes every key that starts with `prefix`, which counts as one range. An empty prefix deletes every key.
+    /// Deletes every key that starts with `prefix`, which counts as one range. An empty prefix is an invalid write,
+    /// because it is usually a missing id. To delete every key, pass `..` to [`Transaction::try_delete_range`].
     pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) {
-        self.buffer(|writes| delete_within(&with_prefix(prefix.as_ref()), writes));
+        self.buffer(|writes| match prefix.as_ref() {
+            [] => writes.reject(TransactError::of_limit(floe_shard::CommandError::EmptyPrefix)),
+            prefix => delete_within(&with_prefix(prefix), writes),
+        });
     }
 
     /// Adds `amount` to a [counter](floe_shard::WriteBatch::add). This does not read the key, so additions do not

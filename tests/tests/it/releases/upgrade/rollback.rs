@@ -172,7 +172,7 @@ fn sstables_transfer_unchanged_between_releases() {
             for row in rows..rows + 100 {
                 batch.put(format!("{row:06}"), value(row));
             }
-            eventually(|| client.write(&batch).wait());
+            eventually(|| client.write(&batch).wait()).written().unwrap();
             rows += 100;
         }
         // Split off only a few rows, because a larger split would make both halves rewrite their SSTables.

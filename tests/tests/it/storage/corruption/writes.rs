@@ -25,7 +25,7 @@ fn addition_on_corrupt_row_does_not_stall_sole_replica() {
     // A write that waits for its rows to be read from disk is still applied before later writes.
     let first = client.write(WriteBatch::new().if_equals(key(0), VALUE.to_vec()).put("b", "first"));
     client.put_blocking("b", "second").unwrap();
-    first.wait().unwrap();
+    first.wait().unwrap().written().unwrap();
 
     let error = client.write(WriteBatch::new().add(key(CORRUPT_ROW), 1)).wait().unwrap_err();
     assert_matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at"));
