@@ -24,6 +24,7 @@ pub(crate) mod compact;
 mod counting;
 mod execute;
 mod many;
+mod one_state;
 mod plain;
 mod ranges;
 pub mod remote;
@@ -87,6 +88,8 @@ pub struct Client {
     pub(crate) backend: Backend,
     timeout: Duration,
     consistency: Consistency,
+    /// Whether a scan or `get_many` may see each shard at another time.
+    is_per_shard: bool,
     /// The client session, if writes are exactly-once.
     once: Option<Arc<ClientSession>>,
     /// Cannot be upgraded for a remote client, or after the engine has been dropped.
@@ -105,6 +108,7 @@ impl fmt::Debug for Client {
         client
             .field("timeout", &self.timeout)
             .field("consistency", &self.consistency)
+            .field("per_shard", &self.is_per_shard)
             .field("exactly_once", &self.once.is_some())
             .finish_non_exhaustive()
     }
@@ -115,7 +119,15 @@ pub(crate) type Started = Result<Wait, Rejection>;
 impl Client {
     pub(crate) fn new(backend: Backend, timeout: Duration) -> Self {
         let consistency = Consistency::Linearizable;
-        Self { backend, timeout, consistency, once: None, local: Weak::new(), snapshot_cache: Arc::default() }
+        Self {
+            backend,
+            timeout,
+            consistency,
+            is_per_shard: false,
+            once: None,
+            local: Weak::new(),
+            snapshot_cache: Arc::default(),
+        }
     }
 
     pub(crate) fn embedded(
@@ -128,6 +140,7 @@ impl Client {
             backend: Backend::Node(shared),
             timeout,
             consistency: Consistency::Linearizable,
+            is_per_shard: false,
             once: None,
             local: Arc::downgrade(local),
             snapshot_cache,

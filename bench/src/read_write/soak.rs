@@ -234,7 +234,7 @@ fn await_mirror(mirror: &Mirror, traffic: &Traffic) -> usize {
 fn await_expiry(client: &Client, ttl: Duration) -> bool {
     eprintln!("{:>14}  waiting for the last rows with a TTL of {ttl:?}", "expiry");
     let deadline = Instant::now() + ttl + SETTLE_TIMEOUT;
-    while client.scan_range(mix::expiring_range()).limit(1).into_iter().next().is_some() {
+    while client.per_shard().scan_range(mix::expiring_range()).limit(1).into_iter().next().is_some() {
         if Instant::now() > deadline {
             return false;
         }

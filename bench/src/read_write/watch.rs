@@ -278,7 +278,7 @@ fn expire(client: &Client) -> Result<Duration, BenchError> {
     let began = Instant::now();
     let before = usage::cpu_time();
     client.admin().set_ttl_blocking(.., Some(Duration::from_secs(1)))?;
-    while client.scan_range(..).limit(1).into_iter().next().is_some() {
+    while client.per_shard().scan_range(..).limit(1).into_iter().next().is_some() {
         if began.elapsed() > EXPIRY_TIMEOUT {
             return Err(BenchError::Command {
                 message: format!("rows did not expire within {EXPIRY_TIMEOUT:?}"),

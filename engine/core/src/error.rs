@@ -280,9 +280,9 @@ pub enum ReadError {
     #[error("too stale: the local replica is {}", describe_age(.0))]
     TooStale(Option<Duration>),
     /// The view (the point-in-time state of one shard) that a scan was reading has been released, because it was
-    /// held for 30 s, its node stopped, or that node's write buffer filled up. To continue in a newer view, ask
-    /// `Pages` for the next page again.
-    #[error("the scan's view was released; any further rows come from a newer view")]
+    /// held for 30 s, its node stopped, or that node's write buffer filled up. Start the scan again. The `Pages` of a
+    /// client that reads per shard continue in a newer view instead.
+    #[error("the view that was being read has been released")]
     SnapshotGone,
     /// The role in the client's certificate lacks the permission that the text names. Retrying will not help.
     #[error("denied: {0}")]

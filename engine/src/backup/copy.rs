@@ -26,12 +26,13 @@ const PROGRESS_RECORDS_MAX: usize = 1000;
 
 /// Writes a consistent backup of a running cluster to `dir`, which must be new or empty.
 ///
-/// The backup contains every write acknowledged before the call, and either all or none of each transaction. Shards may split and move during the backup, and nodes may restart. If a node loses its part of the
-/// snapshot or stays unavailable, the backup restarts with a new snapshot.
+/// The backup contains every write acknowledged before the call, and either all or none of each transaction. Shards may
+/// split and move during the backup, and nodes may restart. If a node loses its part of the snapshot or stays
+/// unavailable, the backup restarts with a new snapshot.
 ///
 /// If `dir` holds an unfinished backup, it is replaced. With [`Options::resume`], it is continued with its original
-/// snapshot instead (see [`Progress::is_resumed`]). The nodes keep an interrupted backup's snapshot for an hour, and it can double the
-/// disk space that their shards use. Only one backup can run in a cluster at a time.
+/// snapshot instead (see [`Progress::is_resumed`]). The nodes keep an interrupted backup's snapshot for an hour, and it
+/// can double the disk space that their shards use. Only one backup can run in a cluster at a time.
 ///
 /// # Errors
 /// See [`BackupError`]. After an error, `dir` has no `manifest` file, so a restore cannot mistake it for a complete

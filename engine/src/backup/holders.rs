@@ -147,8 +147,10 @@ impl CheckpointHolders {
         let copying_ns = self.progressed_at - self.began_at;
         let wait_max = Duration::from_nanos(RESTART_NS.max(copying_ns)).min(self.retry_timeout / 2);
         let is_served = || {
-            let mut pages =
-                self.client.pages(ScanOptions::range(next.to_vec(), checkpoint.span.to_range().end));
+            let mut pages = self
+                .client
+                .per_shard()
+                .pages(ScanOptions::range(next.to_vec(), checkpoint.span.to_range().end));
             std::iter::from_fn(|| pages.next_blocking()).take(PROBE_PAGES).all(|page| page.is_ok())
         };
         let waited = Duration::from_nanos(clock::now() - self.progressed_at);

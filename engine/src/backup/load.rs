@@ -58,7 +58,7 @@ pub fn restore(
     let range = Span::from(manifest.range.clone()).clip(&options.range);
     let range = range
         .ok_or(BackupError::Directory { dir: manifest.dir.clone(), why: "has a backup of other keys" })?;
-    let client = &client.with_consistency(Consistency::Linearizable).exactly_once();
+    let client = &client.with_consistency(Consistency::Linearizable).per_shard().exactly_once();
 
     // Run all checks before changing anything. The range must be empty, unless the restore resumes or replaces.
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()).limit(1));

@@ -196,8 +196,8 @@ impl Client {
 
     /// Reads a range into memory.
     ///
-    /// The rows of each shard come from one consistent view, but different shards are read at different times. The
-    /// timeout applies to the whole scan. For a range of unknown size, prefer [`Client::scan_range`].
+    /// The rows come from one state of the cluster, unless the client reads [per shard](Client::per_shard). For a range
+    /// of unknown size, prefer [`Client::scan_range`].
     ///
     /// # Errors
     /// See `ReadError`.
@@ -218,9 +218,8 @@ impl Client {
 
     /// Reads a range in pages of up to 1 MiB, with only one page in memory at a time.
     ///
-    /// The rows of each shard come from one consistent view, which is held for up to 30 s, but different shards are
-    /// read at different times. The timeout applies to each page. [`Client::scan_range`] yields the same rows one
-    /// by one.
+    /// The rows come from one state of the cluster, and the timeout applies to each page. [`Client::scan_range`] yields
+    /// the same rows one by one, and [`Scan`](super::Scan) says how long that state lasts.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;

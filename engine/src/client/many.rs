@@ -1,5 +1,4 @@
-//! Calls that send many requests to many shards: [`Client::get_many`] and [`Client::delete_range`]. Neither is
-//! atomic.
+//! Calls that send many requests to many shards: [`Client::get_many`] and [`Client::delete_range`].
 //!
 //! Each is implemented once, as a future. The blocking version runs that future with [`WaitMode::Blocking`].
 
@@ -24,9 +23,8 @@ const GETS_MAX: usize = 256;
 impl Client {
     /// Reads many keys from any shards. Returns a value or `None` for each key, in the order of the keys.
     ///
-    /// Each key is read as by [`Client::get`], up to 256 at a time, so rows on disk are read in parallel. The
-    /// values are **not a snapshot**: a concurrent batch may be visible in only some of them. The timeout applies
-    /// to the whole call.
+    /// The values come from one state of the cluster, as in [`Client::read`], unless the client reads
+    /// [per shard](Client::per_shard). Rows on disk are read in parallel. The timeout applies to the whole call.
     ///
     /// # Errors
     /// The error of the first key that cannot be read.
@@ -55,6 +53,13 @@ impl Client {
         deadline: Nanos,
         wait_mode: WaitMode,
     ) -> Result<Vec<Option<Bytes>>, ReadError> {
+        if keys.len() > 1 && self.reads_one_state() {
+            self.set_deadline(deadline).ok_or(ReadError::TimedOut)?;
+            if let Some(values) = self.get_in_one_state(&keys, wait_mode).await? {
+                return Ok(values);
+            }
+        }
+
         let mut values = Vec::with_capacity(keys.len());
         let mut gets = VecDeque::new();
         let mut gets_max = GETS_MAX;
@@ -194,7 +199,7 @@ impl Client {
     }
 
     /// Sets the timeout so that the next call ends at `deadline`. Returns `None` if that has passed.
-    fn set_deadline(&mut self, deadline: Nanos) -> Option<()> {
+    pub(super) fn set_deadline(&mut self, deadline: Nanos) -> Option<()> {
         self.timeout = Duration::from_nanos(deadline.checked_sub(clock::now())?);
         Some(())
     }

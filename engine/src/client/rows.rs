@@ -55,11 +55,12 @@ impl Client {
 /// It yields [`Row`]s, or only keys, in ascending key order by default. A `for` loop reads it on the calling
 /// thread, and [`Scan::stream`] reads it in async code.
 ///
-/// Only one page is in memory at a time, and the client's timeout applies to each page. The rows of each shard come
-/// from one consistent view, which is held for up to 30 s, but different shards are read at different times.
+/// Only one page is in memory at a time, and the client's timeout applies to each page. The rows come from one state of
+/// the cluster, unless the client reads [per shard](Client::per_shard). Within a shard, that is a view, which lasts 30
+/// s. A scan of more than one page across shards takes a [snapshot](Client::snapshot) of its range.
 ///
 /// The scan ends after an error. That includes [`ReadError::SnapshotGone`], so a scan never silently mixes two
-/// views of a shard. To continue, start a new scan after the last key that you received.
+/// states. To continue, start a new scan after the last key that you received.
 #[derive(Clone, Debug)]
 #[must_use = "a scan reads nothing until it is iterated"]
 pub struct Scan<T = Row> {
@@ -81,8 +82,8 @@ impl Scan {
 
     /// Yields only the keys.
     ///
-    /// The node still reads the values from its store, but does not send them over the network. A node of an older
-    /// release does send them, and the client discards them.
+    /// The node still reads the values from its store, but does not send them over the network, except in the first
+    /// MiB of a scan across shards.
     pub fn keys_only(self) -> Scan<Bytes> {
         let Self { client, snapshot, range, limit, is_reversed, page_bytes, .. } = self;
         Scan {

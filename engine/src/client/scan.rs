@@ -1,11 +1,13 @@
 //! Scan options, and `Pages`, which reads a range page by page and shard by shard.
 //!
 //! All pages of one shard are read from the same view. The node that reads the first page holds on to the view
-//! (`held_views.rs`) and returns its id, and the requests for later pages name that id.
+//! (`held_views.rs`) and returns its id, and the requests for later pages name that id. `one_state.rs` explains how a
+//! scan across shards sees one state.
 
 pub use floe_core::scan_options::ScanOptions;
 
 use crate::client::call::{Call, WaitMode, complete};
+use crate::client::one_state::AcrossShards;
 use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
@@ -23,15 +25,17 @@ use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Query, Rejection, Rest, Row, UnknownReason};
 use floe_shard::{Route, ShardId, ViewId};
 use std::fmt;
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 /// How long one call keeps skipping deleted rows before it returns an empty page.
 const SKIP_DELETED_NS: Nanos = 1_000_000_000;
 
-/// A page-by-page scan, created by [`Client::pages`]. All pages of one shard come from the same view.
+/// A page-by-page scan, created by [`Client::pages`]. All pages come from one state of the cluster.
 ///
-/// An error does not end the scan: the next call retries the same page. After [`ReadError::SnapshotGone`] it
-/// continues after the last row returned, in a new view of the shard.
+/// An error does not end the scan: the next call retries the same page. [`ReadError::SnapshotGone`] is permanent,
+/// unless the client reads [per shard](Client::per_shard). Such a scan continues after the last row returned, in a new
+/// view of the shard.
 ///
 /// A page holds up to 1 MiB of keys and values, or a single larger row. It may be short or empty at the end of a
 /// shard, or where so many rows were deleted that none is found within a second. Dropping `Pages` releases the
@@ -58,6 +62,22 @@ pub struct Pages {
     view: Option<ViewId>,
     /// The views of the snapshot that is being read, if any.
     snapshot: Option<Arc<Views>>,
+    source: Source,
+    /// Whether the scan may be read for longer than the view of a single shard lasts.
+    is_lasting: bool,
+}
+
+/// Where a scan's rows come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// No row has been returned yet, and the first page will tell.
+    Undecided,
+    /// One view of the shard that has the whole range.
+    OneView,
+    /// That view has ended, so the scan cannot continue.
+    Gone,
+    /// A view of each shard in turn. They form one state if they belong to a snapshot.
+    EachShard,
 }
 
 /// The state of a scan at the start of a shard, to which it returns if that shard's view expires.
@@ -73,9 +93,12 @@ impl Pages {
         let ScanOptions { start, end, limit, reverse } = options;
         let done = !end.is_empty() && start >= end;
         let left = (limit > 0).then_some(limit);
+        let source = if client.reads_one_state() { Source::Undecided } else { Source::EachShard };
         let client = client.clone();
         Self {
             client,
+            source,
+            is_lasting: false,
             start,
             end,
             left,
@@ -93,7 +116,21 @@ impl Pages {
 
     pub(super) fn within(mut self, snapshot: Arc<Views>) -> Self {
         self.snapshot = Some(snapshot);
+        self.source = Source::EachShard;
         self
+    }
+
+    /// Takes a snapshot for a long scan even within one shard, because a view lasts only 30 s.
+    #[doc(hidden)]
+    pub fn lasting(mut self) -> Self {
+        self.is_lasting = true;
+        self
+    }
+
+    /// Whether [`ReadError::SnapshotGone`] has ended the scan, or would.
+    #[doc(hidden)]
+    pub fn sees_one_state(&self) -> bool {
+        self.source != Source::EachShard || self.snapshot.is_some()
     }
 
     pub(super) fn with_pages_of(mut self, bytes: u32, is_keys_only: bool) -> Self {
@@ -104,15 +141,98 @@ impl Pages {
 
     /// Reads the next page, or returns `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
-        self.next_page(WaitMode::Async).await.transpose()
+        self.next_page(PAGE_BYTES_MAX as usize, WaitMode::Async).await.transpose()
     }
 
     /// Blocking version of [`Pages::next`].
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
-        complete(self.next_page(WaitMode::Blocking)).transpose()
+        complete(self.next_page(PAGE_BYTES_MAX as usize, WaitMode::Blocking)).transpose()
     }
 
-    async fn next_page(&mut self, wait_mode: WaitMode) -> Result<Option<Vec<Row>>, ReadError> {
+    /// A scan across shards returns all its rows at once if they take at most `bytes_max`.
+    async fn next_page(
+        &mut self,
+        bytes_max: usize,
+        wait_mode: WaitMode,
+    ) -> Result<Option<Vec<Row>>, ReadError> {
+        if self.source == Source::Undecided && !self.done {
+            // Only a scan without a limit is certain to cross a boundary that is in its range.
+            if (self.left.is_some() || self.is_within(&self.next_shard()))
+                && let Some(page) = self.first_page_of_one_view(wait_mode).await?
+            {
+                return Ok(Some(page));
+            }
+            // The future is large, and most scans never get here.
+            if let Some(rows) = Box::pin(self.cross_shards(bytes_max, wait_mode)).await? {
+                return Ok(Some(rows));
+            }
+        }
+        if self.source == Source::Gone {
+            return Err(ReadError::SnapshotGone);
+        }
+
+        let page = self.read_page(wait_mode).await;
+        if self.source == Source::OneView && page == Err(ReadError::SnapshotGone) {
+            self.source = Source::Gone;
+        }
+        page
+    }
+
+    /// Whether the shard has all keys that remain to be read.
+    fn is_within(&self, shard: &Descriptor) -> bool {
+        shard.range.covers(&KeyRange { start: self.start.clone(), end: self.end.clone() })
+    }
+
+    /// Reads the first page, and returns it if its view is enough for the whole scan. Otherwise the scan is still at
+    /// its start.
+    async fn first_page_of_one_view(&mut self, wait_mode: WaitMode) -> Result<Option<Vec<Row>>, ReadError> {
+        // The caller may drop the future after a page with only deleted rows. The next call must not continue from
+        // there in another view.
+        let start = self.restart_point(0);
+        let mut scan = DropGuard::new(self, |scan| {
+            if scan.source == Source::Undecided {
+                scan.restart_at(&start);
+            }
+        });
+        let page = scan.read_page(wait_mode).await?;
+        let is_in_one_shard =
+            scan.view.is_some() && scan.current.as_ref().is_some_and(|shard| scan.is_within(shard));
+        if scan.done || is_in_one_shard && !scan.is_lasting {
+            scan.source = Source::OneView;
+            return Ok(page);
+        }
+        Ok(None)
+    }
+
+    /// Returns all rows, or prepares the scan to read them shard by shard.
+    async fn cross_shards(
+        &mut self,
+        bytes_max: usize,
+        wait_mode: WaitMode,
+    ) -> Result<Option<Vec<Row>>, ReadError> {
+        self.current = None;
+        let mut client = self.client.clone();
+        if let Some(deadline) = self.deadline {
+            client.set_deadline(deadline).ok_or(ReadError::TimedOut)?;
+        }
+        let limit = self.left.unwrap_or(0);
+        let options =
+            ScanOptions { start: self.start.clone(), end: self.end.clone(), limit, reverse: self.reverse };
+        let found = client.scan_across_shards(&options, bytes_max, wait_mode).await?;
+        self.source = Source::EachShard;
+        match found {
+            AcrossShards::Rows(rows) => {
+                self.done = true;
+                return Ok(Some(rows));
+            }
+            AcrossShards::Snapshot(views) => self.snapshot = Some(views),
+            AcrossShards::Unsupported => {}
+        }
+        Ok(None)
+    }
+
+    /// Reads the next page of the current shard's view, or the first page of the next shard.
+    async fn read_page(&mut self, wait_mode: WaitMode) -> Result<Option<Vec<Row>>, ReadError> {
         let until = clock::now() + SKIP_DELETED_NS;
         self.rerouted_until = None;
         while !self.done {
@@ -129,13 +249,14 @@ impl Pages {
     pub(super) async fn all(mut self, wait_mode: WaitMode) -> Result<Vec<Row>, ReadError> {
         let mut rows = Vec::new();
         let mut shard_start = self.restart_point(0);
-        while let Some(page) = self.next_page(wait_mode).await.transpose() {
+        while let Some(page) = self.next_page(usize::MAX, wait_mode).await.transpose() {
             match page {
                 Ok(page) => rows.extend(page),
                 Err(ReadError::SnapshotGone) if self.snapshot.is_none() => {
-                    self.start = shard_start.start.clone();
-                    self.end = shard_start.end.clone();
-                    self.left = shard_start.left;
+                    self.restart_at(&shard_start);
+                    if self.source == Source::Gone {
+                        self.source = Source::Undecided;
+                    }
                     rows.truncate(shard_start.rows_read);
                 }
                 Err(error) => return Err(error),
@@ -145,6 +266,20 @@ impl Pages {
             }
         }
         Ok(rows)
+    }
+
+    fn restart_at(&mut self, point: &RestartPoint) {
+        self.release_view();
+        self.start = point.start.clone();
+        self.end = point.end.clone();
+        self.left = point.left;
+    }
+
+    /// Releases the view of a shard that was not read to its end.
+    fn release_view(&mut self) {
+        if let (Some(view), Some(descriptor), None) = (self.view.take(), &self.current, &self.snapshot) {
+            self.client.release_view(descriptor.route(), view);
+        }
     }
 
     fn restart_point(&self, rows_read: usize) -> RestartPoint {
@@ -310,10 +445,8 @@ impl fmt::Debug for Pages {
 }
 
 impl Drop for Pages {
-    /// Releases the view of a scan that was not read to its end.
     fn drop(&mut self) {
-        let (Some(view), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
-        self.client.release_view(descriptor.route(), view);
+        self.release_view();
     }
 }
 
@@ -370,242 +503,4 @@ impl Client {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::mailbox::{Mailbox, Post};
-    use crate::node_handle::NodeHandle;
-    use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, ClusterVersion, Policy};
-    use floe_core::views::read_cell::ReadCells;
-    use floe_shard::NodeId;
-    use floe_shard::request::Versioned;
-    use std::pin::pin;
-    use std::sync::Arc;
-    use std::task::Poll;
-    use std::task::{Context, Waker};
-    use std::time::Duration;
-
-    const VIEW: ViewId = ViewId { node: NodeId(2), number: 9 };
-
-    fn cluster_state() -> Arc<ClusterState> {
-        let setup = ClusterStateSetup {
-            cluster: 1,
-            founding: crate::Config::embedded("").founding(),
-            node_info: Default::default(),
-            listed: Default::default(),
-            machine: String::new(),
-            can_split: true,
-            can_merge: true,
-            has_files: false,
-            release: ClusterVersion::NEWEST,
-            finishes_upgrade_alone: false,
-            policy: Policy::new(Balance::Off, 1),
-            interval_ns: 1,
-        };
-        ClusterState::new(setup, None)
-    }
-
-    /// Creates a client for a node with one core and no published views. Also returns the mailbox that receives the
-    /// client's requests.
-    fn client(shards: u32) -> (Client, Arc<Mailbox>) {
-        let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
-        let mailbox = Arc::new(Mailbox::new(10));
-        let mailboxes = vec![mailbox.clone()];
-        let cells = ReadCells::new(NodeId(1), 1, &descriptors);
-        let access = NodeHandle {
-            mailboxes,
-            cores: 1,
-            driver: crate::config::DriverKind::Ring,
-            readers: vec![crate::node_handle::readers::Readers::new(&cells, 10, 1)],
-            cells,
-            node: NodeId(1),
-            cluster_state: cluster_state(),
-            transactions: Default::default(),
-            task_threads: floe_os::pool::Pool::new("floe-task", 1),
-        };
-        (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
-    }
-
-    /// Requests the next page, which must go to the core, without waiting for it.
-    fn ask_core(pages: &mut Pages, mailbox: &Mailbox) {
-        let before = mailbox.len();
-        assert!(pin!(pages.next()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        assert_eq!(mailbox.len(), before + 1);
-    }
-
-    fn rows(keys: &[&'static str], rest: Rest) -> Response {
-        let value = || Versioned { version: 1, value: Bytes::new() };
-        let row = |key: &&'static str| Row { key: Bytes::from_static(key.as_bytes()), value: value() };
-        Response::Rows { rows: keys.iter().map(row).collect(), rest }
-    }
-
-    fn take_request(mailbox: &Mailbox) -> (ShardId, Bytes, Option<ViewId>, Post) {
-        let post = mailbox.take_post().expect("a page was asked for");
-        let Op::Read { shard, query: Query::Scan { start, .. }, .. } = &post.request else {
-            panic!("{:?}", post.request)
-        };
-        (*shard, start.clone(), post.request.view(), post)
-    }
-
-    type PageRequest = (ShardId, Bytes, Option<ViewId>);
-
-    /// Runs a scan against scripted responses, and returns its requests.
-    fn run(shards: u32, options: ScanOptions, answers: Vec<Response>) -> (Vec<PageRequest>, Vec<Row>) {
-        let (client, mailbox) = client(shards);
-        let mut future = pin!(client.scan(options));
-        let mut context = Context::from_waker(Waker::noop());
-        let mut all = Vec::new();
-        let mut deadlines = Vec::new();
-        for answer in answers {
-            assert!(future.as_mut().poll(&mut context).is_pending());
-            let (shard, start, view, post) = take_request(&mailbox);
-            all.push((shard, start, view));
-            deadlines.push(post.deadline);
-            post.slot.answer(answer);
-        }
-        deadlines.dedup();
-        assert_eq!(deadlines.len(), 1, "one deadline for all pages");
-        let Poll::Ready(found) = future.poll(&mut context) else { panic!("more than {all:?} is asked for") };
-        (all, found.expect("nothing failed"))
-    }
-
-    fn keys(rows: &[Row]) -> Vec<&[u8]> {
-        rows.iter().map(|row| &row.key[..]).collect()
-    }
-
-    #[test]
-    fn scan_uses_one_view_per_shard() {
-        let answers = vec![
-            rows(&["a"], Rest::Held(VIEW)),
-            rows(&["b"], Rest::Held(VIEW)),
-            rows(&["c"], Rest::Nothing),
-            rows(&[], Rest::Nothing),
-        ];
-        let (requests, found) = run(2, ScanOptions::default(), answers);
-        let views: Vec<_> = requests.iter().map(|(shard, _, view)| (shard.0, *view)).collect();
-        assert_eq!(views, [(1, None), (1, Some(VIEW)), (1, Some(VIEW)), (2, None)]);
-        assert_eq!(requests[2].1, "b\0", "the page starts after the last row");
-        assert_eq!(keys(&found), [b"a", b"b", b"c"]);
-    }
-
-    fn place(key: &'static str, rest: Rest) -> Response {
-        Response::Rows { rows: vec![Row::place(key.into())], rest }
-    }
-
-    #[test]
-    fn scan_continues_after_the_resume_marker_of_an_empty_page() {
-        let answers =
-            vec![place("c", Rest::Held(VIEW)), place("x", Rest::Held(VIEW)), rows(&["y"], Rest::More)];
-        let (requests, found) = run(1, ScanOptions::default().limit(1), answers);
-        let from: Vec<_> = requests.into_iter().map(|(_, start, view)| (start, view)).collect();
-        assert_eq!(from, [("".into(), None), ("c\0".into(), Some(VIEW)), ("x\0".into(), Some(VIEW))]);
-        assert_eq!(keys(&found), [b"y"], "a resume marker doesn't count as a row");
-        let (client, mailbox) = client(1);
-        let mut pages = client.pages(ScanOptions::range("a", "z").reverse());
-        ask_core(&mut pages, &mailbox);
-        assert_eq!(pages.on_response(place("k", Rest::Held(VIEW))), Ok(Vec::new()));
-        ask_core(&mut pages, &mailbox);
-        mailbox.take_post().expect("the first page");
-        let post = mailbox.take_post().expect("the second one");
-        let Op::Read { query: Query::Scan { start, end, .. }, .. } = &post.request else { panic!() };
-        assert_eq!((&start[..], &end[..]), (&b"a"[..], &b"k"[..]));
-    }
-
-    #[test]
-    fn page_with_only_deleted_rows_is_skipped() {
-        let (client, mailbox) = client(1);
-        let mut pages = client.pages(ScanOptions::default());
-        let mut future = pin!(pages.next());
-        let mut context = Context::from_waker(Waker::noop());
-        for answer in [place("c", Rest::Held(VIEW)), rows(&["d"], Rest::Nothing)] {
-            assert!(future.as_mut().poll(&mut context).is_pending());
-            take_request(&mailbox).3.slot.answer(answer);
-        }
-        let Poll::Ready(Some(Ok(page))) = future.poll(&mut context) else {
-            panic!("the page is not ready after its response")
-        };
-        assert_eq!(keys(&page), [b"d"]);
-    }
-
-    #[test]
-    fn shard_is_rescanned_from_its_start_if_its_view_expires() {
-        let gone = Response::Rejected(Rejection::ViewGone);
-        let answers = vec![
-            rows(&["a"], Rest::Nothing),
-            rows(&["x"], Rest::Held(VIEW)),
-            gone,
-            rows(&["w", "x"], Rest::Nothing),
-        ];
-        let (requests, found) = run(2, ScanOptions::default().limit(9), answers);
-        assert_eq!(
-            (requests[1].1.clone(), None),
-            (requests[3].1.clone(), requests[3].2),
-            "from the shard's first key"
-        );
-        assert_eq!(keys(&found), [b"a", b"w", b"x"], "no row of the view that is gone");
-    }
-
-    #[test]
-    fn pages_resume_after_the_last_row_following_an_error() {
-        let (client, mailbox) = client(1);
-        let mut pages = client.pages(ScanOptions::default());
-        let mut context = Context::from_waker(Waker::noop());
-        let mut next = |answer| {
-            let mut future = pin!(pages.next());
-            assert!(future.as_mut().poll(&mut context).is_pending());
-            let (_, start, view, post) = take_request(&mailbox);
-            post.slot.answer(answer);
-            let Poll::Ready(Some(page)) = future.poll(&mut context) else {
-                panic!("the page is not ready after its response")
-            };
-            (start, view, page.map(|rows| rows.len()))
-        };
-        let none = Bytes::new();
-        let behind = Bytes::from_static(b"a\0");
-        assert_eq!(next(rows(&["a"], Rest::Held(VIEW))), (none, None, Ok(1)));
-        let late = Response::Rejected(Rejection::DeadlinePassed);
-        assert_eq!(next(late), (behind.clone(), Some(VIEW), Err(ReadError::TimedOut)));
-        let gone = Response::Rejected(Rejection::ViewGone);
-        assert_eq!(next(gone), (behind.clone(), Some(VIEW), Err(ReadError::SnapshotGone)));
-        assert_eq!(next(rows(&["b"], Rest::Nothing)), (behind, None, Ok(1)));
-        assert_eq!(pages.next_blocking(), None);
-    }
-
-    #[test]
-    fn dropping_an_unfinished_scan_releases_its_view() {
-        let (client, mailbox) = client(1);
-        let mut pages = client.pages(ScanOptions::default());
-        ask_core(&mut pages, &mailbox);
-        assert_eq!(pages.on_response(rows(&["a"], Rest::Held(VIEW))).map(|rows| rows.len()), Ok(1));
-        take_request(&mailbox);
-        drop(pages);
-        let (_, start, view, post) = take_request(&mailbox);
-        assert_eq!(view, Some(VIEW), "the release names the view");
-        let Op::Read { query: Query::Scan { end, .. }, .. } = post.request else { panic!() };
-        assert!(start >= end && !end.is_empty(), "nothing is to be read: {start:?} to {end:?}");
-        drop(client.pages(ScanOptions::default()));
-        assert!(mailbox.is_empty(), "a scan without a view sends no release");
-    }
-
-    #[test]
-    fn scan_past_its_deadline_sends_no_request() {
-        let (client, mailbox) = client(1);
-        let mut pages = Pages::new(&client, ScanOptions::default(), Some(clock::now()));
-        assert_eq!(pages.next_blocking(), Some(Err(ReadError::TimedOut)));
-        assert!(mailbox.is_empty());
-    }
-
-    #[test]
-    fn response_that_is_not_a_page_is_an_error_instead_of_a_panic() {
-        let no_rows = rows(&[], Rest::More);
-        for answer in [no_rows, Response::Value(None), Response::Written { version: 1 }, Response::Done] {
-            let (client, mailbox) = client(1);
-            let mut pages = client.pages(ScanOptions::default());
-            ask_core(&mut pages, &mailbox);
-            assert_eq!(
-                pages.on_response(answer.clone()),
-                Err(ReadError::from_unknown(UnknownReason::BadAnswer)),
-                "{answer:?}"
-            );
-        }
-    }
-}
+mod tests;

@@ -105,7 +105,7 @@ fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> 
     while began.elapsed() < SETUP_TIMEOUT {
         client.exactly_once().delete_range_blocking(range.clone())?;
         thread::sleep(PAUSE);
-        if client.scan_range(range.clone()).limit(1).into_iter().next().transpose()?.is_none() {
+        if client.per_shard().scan_range(range.clone()).limit(1).into_iter().next().transpose()?.is_none() {
             return Ok(());
         }
     }

@@ -43,7 +43,16 @@ pub(super) fn choose_prefix(client: &Client, options: &Endpoints) -> Result<Stri
     }
 
     let prefix = suitable.unwrap_or(&candidates[0]);
-    if client.scan_prefix(prefix).limit(1).into_iter().next().transpose().map_err(failed)?.is_some() {
+    if client
+        .per_shard()
+        .scan_prefix(prefix)
+        .limit(1)
+        .into_iter()
+        .next()
+        .transpose()
+        .map_err(failed)?
+        .is_some()
+    {
         return Err(failed(format!(
             "the prefix {prefix} already contains rows; run again to get a new random prefix"
         )));

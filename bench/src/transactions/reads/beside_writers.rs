@@ -167,7 +167,7 @@ impl<'a> Writers<'a> {
                 self.slice(&mut scanning, |began| {
                     while began.elapsed() < SCAN_SLICE {
                         let begun = Instant::now();
-                        client.scan_blocking(ScanOptions::default())?;
+                        client.per_shard().scan_blocking(ScanOptions::default())?;
                         record(&mut scan_times, begun);
                     }
                     Ok::<_, Error>(())

@@ -234,8 +234,7 @@ impl Snapshot {
         complete(self.pages_by_deadline(options).all(WaitMode::Blocking))
     }
 
-    /// Reads a range in pages of up to 1 MiB. Unlike a client's scan, it never continues in a newer view, so
-    /// [`ReadError::SnapshotGone`] is permanent.
+    /// Reads a range in pages of up to 1 MiB. [`ReadError::SnapshotGone`] is permanent.
     pub fn pages(&self, options: ScanOptions) -> Pages {
         self.client.pages(options).within(self.views.clone())
     }

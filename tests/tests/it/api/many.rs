@@ -178,3 +178,51 @@ fn batch_size_bytes_matches_the_enforced_limit() {
     let encoded = floe_shard::encode(&sums, 1).unwrap().len();
     assert!((encoded..=encoded + 16).contains(&sums.size_bytes()), "{encoded}, {}", sums.size_bytes());
 }
+
+#[test]
+fn scans_and_get_many_never_see_half_of_a_transaction() {
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    let cluster = start_cluster(1, |node| node.boundaries(["f", "m"]));
+    let [embedded, remote] = clients(&cluster);
+    embedded.put_blocking("ann", "100").unwrap();
+    embedded.put_blocking("zoe", "0").unwrap();
+    let sum = |values: Vec<floe::Bytes>| -> i64 {
+        values.iter().filter_map(|value| str::from_utf8(value).unwrap().parse::<i64>().ok()).sum()
+    };
+    let values = |rows: Vec<floe::Row>| Vec::from_iter(rows.into_iter().map(|row| row.value.value));
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = std::mem::DropGuard::new(&is_over, |is_over| is_over.store(true, Relaxed));
+        scope.spawn(|| {
+            while !is_over.load(Relaxed) {
+                _ = embedded.write_across_blocking(floe::WriteBatch::new().add("ann", -1).add("zoe", 1));
+            }
+        });
+        // With the long rows, an iterator needs a snapshot.
+        for long_rows in [0, 3] {
+            for row in 0..long_rows {
+                embedded.put_blocking(format!("long/{row}"), vec![b'x'; 600_000]).unwrap();
+            }
+            for client in [&embedded, &remote].into_iter().cycle().take(12) {
+                let limit = 2 + long_rows;
+                let found = [
+                    values(client.scan_blocking(floe::ScanOptions::default()).unwrap()),
+                    values(block_on(client.scan(floe::ScanOptions::default().limit(limit))).unwrap()),
+                    values(client.scan_range(..).into_iter().map(Result::unwrap).collect()),
+                    values(
+                        client
+                            .scan_range(..)
+                            .reverse()
+                            .limit(limit)
+                            .into_iter()
+                            .map(Result::unwrap)
+                            .collect(),
+                    ),
+                    client.get_many_blocking(["ann", "zoe"]).unwrap().into_iter().flatten().collect(),
+                ];
+                assert_eq!(found.map(sum), [100; 5], "{client:?}");
+            }
+        }
+    });
+}

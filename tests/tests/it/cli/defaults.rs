@@ -62,6 +62,20 @@ fn export_writes_what_its_name_promises_and_destroys_nothing() {
 }
 
 #[test]
+fn export_and_scan_show_a_state_that_the_cluster_had() {
+    let shell = Shell::new();
+    shell.expect("floe split m", 0, "");
+    for row in 0..4 {
+        shell.cluster.client(1).put_blocking(format!("filler/{row}"), vec![b'x'; 1 << 20]).unwrap();
+    }
+    for command in ["export --format tsv", "scan"] {
+        let slow_reader = "{ read -r first; echo $first; floe put a new; floe put z new; grep ^z; }";
+        let script = format!("floe put a old; floe put z old; floe {command} | {slow_reader} | xargs");
+        shell.expect(&script, 0, "a old z old");
+    }
+}
+
+#[test]
 fn no_directory_is_named_after_an_unexpanded_tilde() {
     let shell = Shell::new();
     for command in ["node --new --dir '~/floe'", "backup '~/monday'", "local --dir '~/floe'"] {

@@ -28,8 +28,8 @@ struct CommonArgs {
 
 /// Writes a consistent backup of the running cluster to a new directory.
 ///
-/// The backup contains every write acknowledged before the command began, and each transaction completely or not at all.
-/// It replaces an unfinished backup in the directory.
+/// The backup contains every write acknowledged before the command began, and each transaction completely or not at
+/// all. It replaces an unfinished backup in the directory.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe backup --endpoints 127.0.0.1:7401 monday")]
 pub struct BackupArgs {

@@ -26,14 +26,14 @@ type Page = Result<Vec<Row>, ReadError>;
 
 /// Exports rows in key order, one per line. `floe import FILE` reads the file back.
 ///
-/// Each shard is read from its own consistent view. If reading a shard takes more than 30 s, or the node that holds the
-/// view stops, the rest comes from a newer view, and a message reports this. An export of a cluster that is taking
-/// writes is therefore not a consistent snapshot; use `floe backup` for that.
+/// The rows come from one state of the cluster. If a node that holds a part of that state stops, the export fails.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until
-/// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that resumes it.
+/// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints a command that adds the remaining rows
+/// from a newer state.
 #[derive(Args)]
 #[command(
+    group(clap::ArgGroup::new("any_state").multiple(true)),
     after_help = "Examples:\n  floe export --endpoints 127.0.0.1:7401 --output rows.ndjson.zst\n  floe export --endpoints 127.0.0.1:7401 --values > places.tsv   # reproduces lines that were imported without --value"
 )]
 pub struct ExportArgs {
@@ -58,15 +58,19 @@ pub struct ExportArgs {
     end: Option<OsString>,
     /// Resume an interrupted export in NAME.floe-part, which has this many bytes. The export printed a command with the
     /// right number.
-    #[arg(long, value_name = "BYTES", requires = "output")]
+    #[arg(long, value_name = "BYTES", requires = "output", requires = "any_state")]
     append: Option<u64>,
     /// Give up when rows can't be read for this many seconds.
     #[arg(long, default_value = "60", value_parser = floe::cli::units::seconds, value_name = "SECONDS")]
     patience: Duration,
     /// Read each shard from any reachable replica, however far behind it is. This needs neither a leader nor a
     /// majority, so it can rescue data from surviving nodes. Acknowledged writes may be missing.
-    #[arg(long)]
+    #[arg(long, group = "any_state")]
     stale: bool,
+    /// Read each shard at its own time, and continue in a newer view if one ends. The export may then contain half of a
+    /// transaction, or a write but not an earlier one.
+    #[arg(long, group = "any_state")]
+    per_shard: bool,
 }
 
 /// The progress of an export.
@@ -78,6 +82,8 @@ struct Progress {
     rows: u64,
     /// The range of the unreadable shard, if that is what ended the export.
     unreadable: Option<KeyRange>,
+    /// Whether the export has ended because rows were unavailable, even if their shard is not known.
+    is_unavailable: bool,
 }
 
 pub fn run(mut args: ExportArgs) -> Result<(), Failure> {
@@ -98,12 +104,14 @@ pub fn run(mut args: ExportArgs) -> Result<(), Failure> {
 
     let consistency = if args.stale { Consistency::ANY_AGE } else { Consistency::Linearizable };
     let client = args.cluster.client()?.with_consistency(consistency);
+    let client = if args.per_shard { client.per_shard() } else { client };
     let mut output = Output::open(args.output.as_deref(), args.append)?;
     let bar =
         ProgressBar::new_spinner().with_style(crate::data::import::style("{spinner} {pos} rows {per_sec}"));
     let range = RangeArgs { start: args.start.clone(), end: args.end.clone(), ..RangeArgs::default() };
     let KeyRange { start, end } = range.parse_unchecked()?;
-    let mut progress = Progress { start: start.into(), end, rows: 0, unreadable: None };
+    let mut progress =
+        Progress { start: start.into(), end, rows: 0, unreadable: None, is_unavailable: false };
 
     let done = write_rows(&args, &client, &interrupt, &mut output, &mut progress, &bar);
     bar.finish_and_clear();
@@ -135,11 +143,12 @@ fn write_rows(
         output.write(b"key,value\n")?;
     }
 
-    let mut pages = client.pages(ScanOptions::range(progress.start.clone(), progress.end.clone()));
+    let mut pages = client.pages(ScanOptions::range(progress.start.clone(), progress.end.clone())).lasting();
     let retry_timeout = args.patience;
     while let Some(rows) = read_page(&mut pages, retry_timeout, interrupt)? {
         let rows = rows.map_err(|error| {
             if is_transient(&error) {
+                progress.is_unavailable = true;
                 progress.unreadable = pages.shard().map(|(_, range)| range);
             }
             describe_read_error(&error, &pages)
@@ -202,17 +211,20 @@ fn abort(args: &ExportArgs, output: Output, progress: &Progress) -> String {
     let rows = progress.rows;
     let has_rows = rows > 0 || args.append.is_some();
     let can_print_rest = args.output.is_none() && output_format(args) != Some(Format::Csv);
-    let resume_command = |append| rebuild_command(&progress.start, None, append);
+    let is_one_state = !args.stale && !args.per_shard;
+    let per_shard = if is_one_state { " --per-shard" } else { "" };
+    let resume_command = |append| rebuild_command(&progress.start, None, append) + per_shard;
+    let caveat = if is_one_state { ", from a newer state" } else { "" };
     let (left, append) = match output.abort(has_rows) {
         _ if !has_rows => ("nothing was exported".into(), None),
         Leftover::Part(len) => {
             let row = if args.append.is_some() { "more row" } else { "row" };
             let held = format!("{} in {name}.floe-part", counted_are(rows, row));
-            (format!("{held}; resume with this command:\n  {}", resume_command(Some(len))), Some(len))
+            (format!("{held}; resume with this command{caveat}:\n  {}", resume_command(Some(len))), Some(len))
         }
         Leftover::Printed if can_print_rest => (
             format!(
-                "{} {} printed; this command prints the rest:\n  {}",
+                "{} {} printed; this command prints the rest{caveat}:\n  {}",
                 counted(rows, "row"),
                 if rows == 1 { "was" } else { "were" },
                 resume_command(None)
@@ -226,8 +238,7 @@ fn abort(args: &ExportArgs, output: Output, progress: &Progress) -> String {
         format!("if no replica of the shard is left, this command leaves it out:\n  {command}\n  {left}")
     };
     match &progress.unreadable {
-        None => left,
-        Some(_) if !args.stale => {
+        _ if progress.is_unavailable && !args.stale => {
             format!(
                 "`floe status` shows what is missing; without a majority, --stale reads what is left\n  {left}"
             )
@@ -237,7 +248,7 @@ fn abort(args: &ExportArgs, output: Output, progress: &Progress) -> String {
         Some(_) if has_rows => {
             skip_shard_advice(rebuild_command(&progress.start, Some(&progress.start), append))
         }
-        Some(_) => left,
+        _ => left,
     }
 }
 
@@ -282,7 +293,9 @@ fn read_page(
     let since = Instant::now();
     loop {
         match interrupt.wait(pages.next()).map_err(|signal| format!("interrupted by {signal}"))? {
-            Some(Err(error @ ReadError::SnapshotGone)) => eprintln!("{error}"),
+            Some(Err(error @ ReadError::SnapshotGone)) if !pages.sees_one_state() => {
+                eprintln!("{error}; further rows come from a newer view")
+            }
             Some(Err(error)) if since.elapsed() < retry_timeout && is_transient(&error) => {
                 tracing::debug!(%error, "reading a page again");
                 std::thread::sleep(RETRY_AFTER);
@@ -294,7 +307,7 @@ fn read_page(
 
 /// Whether the error may be transient, because it is caused by the cluster rather than by the request.
 fn is_transient(error: &ReadError) -> bool {
-    !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_))
+    !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_) | ReadError::SnapshotGone)
 }
 
 #[cfg(test)]

@@ -169,8 +169,8 @@ pub fn add(args: AddArgs) -> Result<(), Failure> {
 
 /// Prints rows in key order, one per line, with a tab between key and value.
 ///
-/// Tabs, newlines, backslashes, control characters and non-text bytes are printed as \t, \n, \r, \\ and \xNN. Each
-/// shard is read from its own consistent view, so the output is not consistent across shards.
+/// Tabs, newlines, backslashes, control characters and non-text bytes are printed as \t, \n, \r, \\ and \xNN. The
+/// rows come from one state of the cluster.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe scan --endpoints 127.0.0.1:7401 --prefix user/ --limit 10")]
 pub struct ScanArgs {
@@ -196,6 +196,9 @@ pub struct ScanArgs {
     /// Print from the last key to the first.
     #[arg(long)]
     reverse: bool,
+    /// Read each shard at its own time, as far as shards are available. The output may then show half of a transaction.
+    #[arg(long)]
+    per_shard: bool,
 }
 
 pub fn scan(args: ScanArgs) -> Result<(), Failure> {
@@ -205,7 +208,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     let options = ScanOptions::range(range.start, range.end);
     let limit = args.limit.unwrap_or(if std::io::stdout().is_terminal() { TERMINAL_ROWS } else { 0 });
     let options = ScanOptions { limit, reverse: args.reverse, ..options };
-    let mut pages = args.cluster.client()?.pages(options);
+    let client = args.cluster.client()?;
+    let mut pages = if args.per_shard { client.per_shard() } else { client }.pages(options).lasting();
 
     let mut printed = 0;
     let mut has_received_page = false;
@@ -219,10 +223,9 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
                 )
                 .into());
             }
-            // The view can expire if the output is read slowly. That is not an error: the scan continues in a new
-            // view.
-            Err(error @ ReadError::SnapshotGone) => {
-                eprintln!("{error}");
+            // The view of a shard can expire if the output is read slowly.
+            Err(error @ ReadError::SnapshotGone) if !pages.sees_one_state() => {
+                eprintln!("{error}; further rows come from a newer view");
                 continue;
             }
             page => page.map_err(read_failed)?,

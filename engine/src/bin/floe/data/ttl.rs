@@ -112,7 +112,7 @@ fn change(
         return Err(Failure::Negative("no rule has this range; `floe ttl` lists them".into()));
     } else if is_stricter
         && !accepts_loss
-        && let Some(row) = client.scan_range(range.clone()).limit(1).into_iter().next()
+        && let Some(row) = client.per_shard().scan_range(range.clone()).limit(1).into_iter().next()
     {
         let key = escape(&row.map_err(|error| error.to_string())?.key);
         return Err(Failure::Negative(format!(
