@@ -53,7 +53,7 @@ pub enum Body {
         /// The sender's last mark.
         last: Mark,
     },
-    /// Answer to `PreVote`. If granted, the message's term is the one asked about.
+    /// The response to `PreVote`. If granted, the message's term is the one asked about.
     PreVoteReply {
         /// Whether the sender would vote for the receiver.
         granted: bool,
@@ -66,7 +66,7 @@ pub enum Body {
         /// lease promises.
         transfer: bool,
     },
-    /// Answer to `Vote`, sent only when the vote is durable.
+    /// The response to `Vote`, sent only when the vote is durable.
     VoteReply {
         /// Whether the vote was given.
         granted: bool,
@@ -122,7 +122,7 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,
     },
-    /// Answer to `Heartbeat`.
+    /// The response to `Heartbeat`.
     HeartbeatReply {
         /// `read_round` of the heartbeat.
         read_round: u64,

@@ -37,6 +37,8 @@ pub enum Hunt {
     Combined,
     /// Clusters with the real store.
     Store,
+    /// Clusters with the real store and transactions, whose clients also take checkpoints.
+    Backups,
     /// Clusters with the real store on small disks.
     LowSpace,
     Explorer,
@@ -371,7 +373,7 @@ bugs! {
     /// A subdirectory that exists already is assumed to be durable.
     ExistingDirectoryNotSynced: Store,
     /// The file of a backup's checkpoint is not synced.
-    CheckpointNotSynced: Transactions,
+    CheckpointNotSynced: Backups,
     /// A start treats a WAL stream that has lost its segments as a new one.
     LostWalTakenForNew: Store,
     /// A compaction commits although a flush has cut one of its newer inputs, so deleted rows come back.

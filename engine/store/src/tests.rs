@@ -27,6 +27,7 @@ mod hashed;
 mod io_errors;
 mod large_batches;
 mod merges;
+mod overlaps;
 mod partitions;
 mod power;
 mod runs;

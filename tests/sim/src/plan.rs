@@ -453,6 +453,9 @@ impl RunPlan {
             return;
         }
         self.machine = Machine::RealStore;
+        if self.overlaps_compactions() {
+            self.load.range_delete_percent = 25;
+        }
         if !self.allows_unknown_outcomes || self.faults.is_empty() {
             return;
         }
@@ -468,6 +471,11 @@ impl RunPlan {
         if can_lose_a_node && random.percent(25) {
             self.faults.push((FaultKind::LostFiles, 1));
         }
+    }
+
+    /// Whether the real store's compactions mostly wait for a flush to overlap with, and clients delete many ranges.
+    pub(crate) fn overlaps_compactions(&self) -> bool {
+        self.machine == Machine::RealStore && Random::new(self.seed ^ 0x0C07).percent(25)
     }
 
     /// Returns how much unflushed data fills the memory of a node whose state machines have files.

@@ -22,6 +22,8 @@ pub struct Load {
     /// The percentage of writes with several effects. If they are conditional, they may also have several
     /// conditions.
     pub batch_percent: u64,
+    /// The percentage of effects that delete a range.
+    pub range_delete_percent: u64,
     /// Whether all writes are additions to counters (`counter.rs`).
     pub uses_counters: bool,
     /// Whether additional clients run transactions. The plain clients then leave scans, range deletes and
@@ -42,6 +44,7 @@ impl Load {
             value_bytes_max: *random.pick(&[16, 200, 2_000, 20_000]),
             stale_percent: 0,
             batch_percent: *random.pick(&[0, 20, 50]),
+            range_delete_percent: 3,
             uses_counters: random.percent(8),
             has_transactions: false,
             has_snapshot_calls: false,
@@ -58,6 +61,7 @@ impl Load {
             value_bytes_max: 200,
             stale_percent: 0,
             batch_percent: 0,
+            range_delete_percent: 3,
             uses_counters: false,
             has_transactions: false,
             has_snapshot_calls: false,

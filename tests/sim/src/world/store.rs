@@ -86,6 +86,8 @@ pub struct RunningStore {
     pub(crate) background: Arc<BackgroundGuard>,
     periodic_check: Box<dyn Fn() -> SpaceNeeds>,
     pools: Vec<Arc<Pool>>,
+    /// Whether most compaction steps are left to the next flush to start (`overlap.rs`).
+    defers_compactions: bool,
     random: Random,
 }
 
@@ -104,7 +106,7 @@ impl RunningStore {
         let pools = context.environment.take_pools();
         let (stores, background) = opened?;
         let background = Arc::new(background);
-        overlap.begin(&background, Random::new(random.next_u64()));
+        overlap.begin(&background, Random::new(random.next_u64()), plan.overlaps_compactions());
         stores.tune(&settings, compaction);
         stores.scrub_every(Duration::from_secs(*random.pick(&[2, 20])));
         Ok(Self {
@@ -112,6 +114,7 @@ impl RunningStore {
             periodic_check: Box::new(background.needs()),
             background,
             pools,
+            defers_compactions: plan.overlaps_compactions(),
             random,
         })
     }
@@ -124,6 +127,9 @@ impl RunningStore {
     /// Runs one waiting task or compaction step. Returns false if there is none.
     fn run_next(&mut self) -> bool {
         let mut queues = Vec::from_iter(self.pools.iter().map(Some).chain([None]));
+        if self.defers_compactions && self.random.percent(90) {
+            queues.pop();
+        }
         self.random.shuffle(&mut queues);
         queues
             .into_iter()

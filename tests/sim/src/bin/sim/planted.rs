@@ -61,13 +61,13 @@ fn overrides_for(bug: Bug, options: &Options) -> Overrides {
         bug: Some(bug),
         elastic: hunt == Hunt::Elastic,
         splits: hunt == Hunt::Splits,
-        transactions: hunt == Hunt::Transactions,
+        transactions: matches!(hunt, Hunt::Transactions | Hunt::Backups),
         merges: hunt == Hunt::Merges,
         combined: hunt == Hunt::Combined,
         support: hunt == Hunt::Support,
         low_space: hunt == Hunt::LowSpace,
         shipped: Some(true),
-        store: Some(matches!(hunt, Hunt::Store | Hunt::LowSpace)),
+        store: Some(matches!(hunt, Hunt::Store | Hunt::Backups | Hunt::LowSpace)),
         ..options.overrides.clone()
     }
 }

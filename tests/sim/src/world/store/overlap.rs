@@ -4,6 +4,9 @@
 //! then run a compaction step, or a flush that a replica has handed out, before the first piece of work continues. For
 //! example, a flush can cut a deleted range out of an SSTable that the interrupted compaction has just read.
 //!
+//! That needs a compaction to be due while a flush is waiting, which is rare. In some runs, compactions therefore wait
+//! for the next flush, which starts them just before it would run itself.
+//!
 //! A flush that has run early keeps its result, and returns it when its own disk call completes.
 
 use floe_checker::random::Random;
@@ -31,6 +34,7 @@ struct ProcessWork {
     flushes: Vec<Weak<Mutex<FlushState>>>,
     random: Random,
     depth: u8,
+    flushes_start_compactions: bool,
 }
 
 enum FlushState {
@@ -48,9 +52,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Overlap {
     /// Starts again with the store of a new process.
-    pub(super) fn begin(&self, background: &Arc<BackgroundGuard>, random: Random) {
+    pub(super) fn begin(
+        &self,
+        background: &Arc<BackgroundGuard>,
+        random: Random,
+        flushes_start_compactions: bool,
+    ) {
         let background = Arc::downgrade(background);
-        *lock(&self.0) = Some(ProcessWork { background, flushes: Vec::new(), random, depth: 0 });
+        *lock(&self.0) = Some(ProcessWork {
+            background,
+            flushes: Vec::new(),
+            random,
+            depth: 0,
+            flushes_start_compactions,
+        });
     }
 
     /// Lets a flush run early.
@@ -69,6 +84,17 @@ impl Overlap {
         let result = work();
         CURRENT.set(before);
         result
+    }
+
+    /// Runs a compaction step, if flushes start them in this run.
+    fn start_compaction() {
+        let background = CURRENT.with_borrow(|overlap| {
+            let locked = lock(&overlap.as_ref()?.0);
+            locked.as_ref().filter(|work| work.flushes_start_compactions)?.background.upgrade()
+        });
+        if let Some(background) = background {
+            background.compact_next();
+        }
     }
 
     /// Interrupts the work that is running, most of the time.
@@ -102,6 +128,7 @@ impl Overlap {
 
 impl Dump for EarlyFlush {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        Overlap::start_compaction();
         let state = std::mem::replace(&mut *lock(&self.0), FlushState::Running);
         match state {
             FlushState::Waiting(flush) => flush.write(out),
