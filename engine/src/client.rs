@@ -192,9 +192,7 @@ impl Client {
         if !boundary.is_empty() && batch.range_ends().any(|end| end.is_empty() || *end > boundary) {
             return Err(self.spans_shards(boundary));
         }
-        self.start_write(descriptor.shard, RoutingKey::UpTo(boundary), || {
-            encode(batch, descriptor.epoch.range)
-        })
+        self.start_write(descriptor.shard, RoutingKey::Inside, || encode(batch, descriptor.epoch.range))
     }
 
     fn start_command(&self, key: &[u8], payload: &[u8], wants_reply: bool) -> Result<Wait, WriteError> {

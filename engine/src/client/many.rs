@@ -178,8 +178,6 @@ impl Client {
             self.set_deadline(deadline).ok_or(WriteError::TimedOut)?;
             let shard = self.at_shard_of(&range.start, Clone::clone);
             let end = if shard.range.covers(range) { range.end.clone() } else { shard.range.end };
-            // An empty `end` means the end of the shard. That equals the end of the key space only in this range
-            // epoch, and `RoutingKey::Inside` never sends such a command under another one.
             let command = || encode(WriteBatch::new().delete_range(&range.start, &end), shard.epoch.range);
             let is_deleted =
                 Call::new(self.start_write(shard.shard, RoutingKey::Inside, command), |answer| {

@@ -369,7 +369,8 @@ fn export_expires_if_its_learner_never_returns() -> Result<(), Violation> {
 
 #[test]
 fn node_readmitted_while_connected_is_rejected_after_a_wipe() -> Result<(), Violation> {
-    let mut cluster = Cluster::new(RunPlan { shards: 1, ..RunPlan::quiet(1, 3) });
+    let mut cluster =
+        Cluster::new(RunPlan { shards: 1, meta: MetaShardMode::Absent, ..RunPlan::quiet(1, 3) });
     cluster.wait_until_started()?;
     cluster.start_clients();
     cluster.run_for(SEC)?;

@@ -36,9 +36,6 @@ const TIMEOUT_NS: Nanos = 1_000_000_000;
 pub enum RoutingKey {
     /// By the keys in the request. The page of a scan is not rerouted, but handed back to its scan.
     Inside,
-    /// Like `Inside`, for a batch that may delete up to the end of its shard. The value is the end that the caller
-    /// knew.
-    UpTo(Bytes),
     /// By the key that the caller supplied with a command for a custom state machine.
     Key(Bytes),
 }
@@ -53,8 +50,6 @@ pub struct RoutedRequest {
     /// The rejection that showed the route to be outdated.
     misrouted: Option<Box<Rejection>>,
     pause_ns: Nanos,
-    /// Whether every attempt so far has been aimed at a gap in the map.
-    is_unrouted: bool,
 }
 
 #[derive(Debug)]
@@ -68,16 +63,7 @@ struct ExactlyOnce {
 impl RoutedRequest {
     /// Starts a call that ends at `deadline` at the latest.
     pub fn new(request: Op, routing_key: RoutingKey, deadline: Nanos) -> Self {
-        let is_unrouted = range_epoch_of(&request) == Some(0);
-        Self {
-            request,
-            routing_key,
-            deadline,
-            once: None,
-            misrouted: None,
-            pause_ns: PAUSE_MIN_NS,
-            is_unrouted,
-        }
+        Self { request, routing_key, deadline, once: None, misrouted: None, pause_ns: PAUSE_MIN_NS }
     }
 
     /// Makes the write exactly-once.
@@ -165,7 +151,6 @@ impl RoutedRequest {
             .owner(&map)
             .unwrap_or(Err(*rejection))
             .map_err(|rejection| self.final_response(Response::Rejected(rejection)))?;
-        self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
             Op::Read { shard, range_epoch, .. } => {
@@ -201,13 +186,6 @@ impl RoutedRequest {
     /// Continues after the ranges at [`RoutedRequest::position_in_gap`] have been looked up. The result is that of
     /// [`RoutedRequest::on_response`].
     pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Response> {
-        // A caller that only found a gap could not know the shard's end, so use the end that was just looked up.
-        if self.is_unrouted
-            && let (Some(position), RoutingKey::UpTo(end)) = (self.position_in_gap(), &mut self.routing_key)
-            && let Some(entry) = position.entry_in(&routing_table.map())
-        {
-            *end = entry.range.end.clone();
-        }
         self.on_response(
             now,
             Response::Rejected(Rejection::NoSuchShard { shard: self.request.shard() }),
@@ -242,16 +220,8 @@ impl RoutedRequest {
         {
             return map.locate(key).map(Ok);
         }
-        let mut span = self.span()?;
+        let span = self.span()?;
         let owner = map.locate(&span.start)?;
-        if span.end.is_empty() {
-            let RoutingKey::UpTo(end) = &self.routing_key else { return None };
-            // The shard has grown through a merge, so the batch would delete more than its caller intended.
-            if owner.epoch.range > 0 && owner.range.is_parted_by(end) {
-                return None;
-            }
-            span.end = end.clone();
-        }
         Some(if owner.range.covers(&span) {
             Ok(owner)
         } else {

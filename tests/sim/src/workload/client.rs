@@ -205,7 +205,7 @@ impl Clients {
                 [Effect::Put(key)] if self.load.uses_counters => {
                     (RoutingKey::Key(self.keys.name(key)), *command)
                 }
-                _ => (RoutingKey::UpTo(write.shard.range.end.clone()), *command),
+                _ => (RoutingKey::Inside, *command),
             }),
             OperationKind::Get { .. } => Some((RoutingKey::Inside, 0)),
             _ => None,

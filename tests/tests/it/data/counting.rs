@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use crate::fixture::{small, temp_dir};
-use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
+use floe::{ADDITIONS_MAX, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
 use floe_core::op::{Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
@@ -39,7 +39,7 @@ fn addition_sees_earlier_changes_in_batch_and_fails_like_a_condition() {
 fn routed_request(batch: &WriteBatch) -> RoutedRequest {
     RoutedRequest::new(
         Op::Write { shard: ShardId(1), command: encode(batch, 1).unwrap() },
-        RoutingKey::UpTo(Bytes::new()),
+        RoutingKey::Inside,
         u64::MAX,
     )
 }

@@ -14,6 +14,8 @@ const SHARD: ShardId = ShardId(1);
 fn start_cluster() -> (Cluster, usize, [usize; 2]) {
     let mut plan =
         RunPlan { cores: vec![1; 3], shards: 1, varies_election_timeout: false, ..RunPlan::quiet(1, 3) };
+    // The tests count disk calls and messages, to which a meta shard would add its own.
+    plan.meta = crate::plan::MetaShardMode::Absent;
     plan.shard.quiet_after_ns = Nanos::MAX;
     plan.load.clients = 64;
     let mut cluster = Cluster::new(plan);

@@ -75,9 +75,10 @@ impl Clients {
     }
 
     fn effect(&mut self, key: u32) -> Effect {
+        let ranges_from = 100 - self.load.range_delete_percent;
         match self.random.below(100) {
-            0..84 => Effect::Put(key),
-            84..97 => Effect::Delete(key),
+            drawn if drawn < ranges_from - 13 => Effect::Put(key),
+            drawn if drawn < ranges_from => Effect::Delete(key),
             _ if self.load.has_transactions => Effect::Delete(key),
             _ => Effect::DeleteRange(self.range_from(key)),
         }
@@ -91,7 +92,7 @@ impl Clients {
         let start = start.max(shard.start.clone());
         let ends_within = shard.end.is_empty() || end < shard.end;
         let end = if ends_within { end } else { shard.end.clone() };
-        let end = if self.random.percent(10) { Bytes::new() } else { end.max(successor(&start)) };
+        let end = if self.random.percent(10) { shard.end.clone() } else { end.max(successor(&start)) };
         KeyRange { start, end }
     }
 
