@@ -13,7 +13,7 @@ use crate::key_range::RangeArgs;
 use crate::output::{counted, counted_are};
 use clap::Args;
 use floe::cli::rows::{self, escape};
-use floe::{Bytes, Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
+use floe::{Bytes, Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions, ShardId};
 use indicatif::ProgressBar;
 use output::{Leftover, Output};
 use std::ffi::OsString;
@@ -147,11 +147,13 @@ fn write_rows(
     let retry_timeout = args.patience;
     while let Some(rows) = read_page(&mut pages, retry_timeout, interrupt)? {
         let rows = rows.map_err(|error| {
-            if is_transient(&error) {
-                progress.is_unavailable = true;
-                progress.unreadable = pages.shard().map(|(_, range)| range);
+            if !is_transient(&error) {
+                return error.to_string();
             }
-            describe_read_error(&error, &pages)
+            progress.is_unavailable = true;
+            let shard = pages.shard().or_else(|| find_unreadable_shard(client, progress));
+            progress.unreadable = shard.clone().map(|(_, range)| range);
+            describe_read_error(&error, shard)
         })?;
         for Row { key, value } in &rows {
             let value = &value.value;
@@ -174,9 +176,20 @@ fn write_rows(
     Ok(())
 }
 
+/// Finds the shard that has kept the export from taking its snapshot.
+fn find_unreadable_shard(client: &Client, progress: &Progress) -> Option<(ShardId, KeyRange)> {
+    let exported = KeyRange { start: progress.start.clone().into(), end: progress.end.clone() };
+    let client = client.per_shard();
+    client.admin().shards().into_iter().find(|(_, range)| {
+        let first = range.start.clone().max(exported.start.clone());
+        let probe = ScanOptions::range(first.clone(), floe_core::bounds::successor(&first));
+        range.contains(&first) && exported.contains(&first) && client.scan_blocking(probe).is_err()
+    })
+}
+
 /// The error message for a page that cannot be read, naming the shard.
-fn describe_read_error(error: &ReadError, pages: &Pages) -> String {
-    let Some((shard, KeyRange { start, end })) = pages.shard() else { return error.to_string() };
+fn describe_read_error(error: &ReadError, shard: Option<(ShardId, KeyRange)>) -> String {
+    let Some((shard, KeyRange { start, end })) = shard else { return error.to_string() };
     let bound =
         |key: &[u8], open: &str| if key.is_empty() { open.into() } else { format!("'{}'", escape(key)) };
     let start = bound(&start, "the start");
