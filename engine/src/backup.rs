@@ -164,7 +164,7 @@ pub enum BackupError {
         /// The range that was asked for.
         range: KeyRange,
         /// The backup's range.
-        covered: KeyRange,
+        covered: Box<KeyRange>,
     },
     /// Reading from the cluster failed.
     #[error(transparent)]

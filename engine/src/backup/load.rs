@@ -53,7 +53,7 @@ pub fn restore(
     let manifest = Manifest::read(dir.as_ref())?;
     let mut reporter = Reporter::new(options, &mut progress);
     if options.replace && options.range != KeyRange::all() && !manifest.range.covers(&options.range) {
-        return Err(BackupError::NotCovered { range: options.range.clone(), covered: manifest.range });
+        return Err(BackupError::NotCovered { range: options.range.clone(), covered: manifest.range.into() });
     }
     let range = Span::from(manifest.range.clone()).clip(&options.range);
     let range = range

@@ -139,7 +139,8 @@ pub enum LeaderResponse {
     Resend,
     /// The response to `Changes`.
     Changes(Box<ChangesResponse>),
-    /// The wire form of [`ShardResponse::Written`](crate::Answer::Written) in a control frame. Only the codec uses it.
+    /// The wire form of [`ShardResponse::Written`](crate::ShardResponse::Written) in a control frame. Only the codec
+    /// uses it.
     Written(u64),
 }
 

@@ -140,19 +140,19 @@ fn node_returning_from_partition_raises_no_term() {
 /// a frame arrives. It must not wait forever, because the follower may be gone.
 #[test]
 fn long_frames_from_followers_delay_stepping_down_for_a_bounded_time() {
-    let (mut cluster, leader) = settled_cluster();
-    cluster.held.extend(others(leader).map(|follower| (follower, leader)));
-    cluster.submit(leader, crate::cluster::write(S1, b"a", b"unanswered"));
-    let mut leads_after_three_timeouts = || {
-        for _ in 0..3 * ELECTION_TIMEOUT_MS / 10 {
+    let leads_after = |timeouts: u64, is_arriving: bool| {
+        let (mut cluster, leader) = settled_cluster();
+        cluster.submit(leader, crate::cluster::write(S1, b"a", b"unanswered"));
+        let links = others(leader).map(|follower| (follower, leader));
+        cluster.held.extend(links);
+        cluster.support_held.extend(links);
+        for _ in 0..timeouts * ELECTION_TIMEOUT_MS / 10 {
             cluster.run(10);
-            for follower in others(leader) {
+            for follower in others(leader).into_iter().filter(|_| is_arriving) {
                 cluster.nodes[leader].multi.on_arriving(cluster.now, crate::cluster::addr(follower));
             }
         }
         cluster.leads(leader, S1)
     };
-    assert!(leads_after_three_timeouts());
-    leads_after_three_timeouts();
-    assert!(!leads_after_three_timeouts());
+    assert_eq!([leads_after(3, false), leads_after(3, true), leads_after(7, true)], [false, true, false]);
 }

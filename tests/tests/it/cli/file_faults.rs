@@ -51,23 +51,22 @@ fn import_detects_a_flipped_bit_in_a_compressed_export() {
 }
 
 #[test]
-fn late_checksum_failure_warns_that_imported_rows_may_be_wrong() {
+fn wrong_checksum_is_found_before_a_row_is_written() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     // The file is larger than what the import decompresses before it sends the first row.
     fs::write(path("rows.tsv"), noisy_rows(3000)).unwrap();
-    stdout_of(&address, &["import", &path("rows.tsv")]);
     for (file, checksum_from_end) in [(path("rows.tsv.gz"), 8), (path("rows.tsv.zst"), 4)] {
+        stdout_of(&address, &["import", &path("rows.tsv")]);
         stdout_of(&address, &["export", "--output", &file]);
         let mut bytes = fs::read(&file).unwrap();
         let at = bytes.len() - checksum_from_end;
         bytes[at] ^= 1;
         fs::write(&file, bytes).unwrap();
-        for attempt in ["first", "resumed"] {
-            let stderr = stderr_of_failure(&address, &["import", &file]);
-            assert!(stderr.contains("already imported may be wrong"), "{file}, {attempt}: {stderr}");
-        }
+        stdout_of(&address, &["delete", "--all"]);
+        let stderr = stderr_of_failure(&address, &["import", &file]);
+        assert!(stderr.contains("corrupt") && stdout_of(&address, &["scan"]).is_empty(), "{file}: {stderr}");
     }
 }
 

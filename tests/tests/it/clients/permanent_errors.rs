@@ -17,7 +17,8 @@ fn impossible_requests_fail_at_once_with_their_cause() {
         let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
         let WriteError::SpansShards { boundary } = across else { panic!("{across}") };
         client.write_blocking(WriteBatch::new().delete_range("\x01", boundary)).unwrap().written().unwrap();
-        client.write_blocking(WriteBatch::new().delete_range("\x01", "")).unwrap().written().unwrap();
+        let endless = client.write_blocking(WriteBatch::new().delete_range("\x01", ""));
+        assert!(matches!(endless, Err(WriteError::SpansShards { .. })), "{endless:?}");
 
         let change = |shard, node, to| {
             let changes = [MemberChange { node: NodeId(node), to }];

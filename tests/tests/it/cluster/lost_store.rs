@@ -75,7 +75,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     write_and_read(&cluster, 2);
     let back = cluster[3].await_line("creates no shards");
     assert!(back.contains("`floe evict 3`, then `floe admit 3`"), "{back}");
-    assert!(cluster.stdout_of(&["status"]).contains("16 shards have fewer than 3 voters: `floe admit NODE`"));
+    await_that("the missing voters show", || cluster.stdout_of(&["status"]).contains("under-replicated"));
     cluster.stdout_of(&["admit", "3"]);
     let admitted = cluster[3].status();
     assert!(
@@ -83,7 +83,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
         "each votes once it has caught up: {admitted:?}"
     );
     assert!(cluster.stdout_of(&["admit", "3"]).contains("no shard lacks a replica"));
-    assert!(!cluster.stdout_of(&["status"]).contains("fewer than"));
+    await_that("no voter is missing", || !cluster.stdout_of(&["status"]).contains("under-replicated"));
 
     // Restart node 3 and kill node 1, so that every majority needs node 3. This shows that it votes, has all rows, and
     // is accepted with its new data directory.

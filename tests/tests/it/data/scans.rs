@@ -93,7 +93,7 @@ fn scan_view_survives_leader_change_but_not_stop_of_its_node() {
     write(&writer, 1);
     let NodeId(leader) = cluster.engine(1).leaders()[&SHARD].unwrap();
     let other = leader % 3 + 1;
-    let client = cluster.client(other);
+    let client = cluster.client(other).per_shard();
     let mut pages = client.pages(rows());
     assert_eq!(versions(pages.next_blocking()), [1; 2]);
     cluster.client(leader).admin().transfer_leadership(SHARD, NodeId(other)).wait().unwrap();

@@ -89,8 +89,8 @@ fn first_release_cluster_opens_grows_and_survives_draining_a_founder() {
     let cluster = await_settled(&client, 4);
     assert_eq!(
         (cluster.policy.balance, cluster.nodes[3].replicas),
-        (floe::Balance::Off, 0),
-        "no replica may move unless requested"
+        (floe::Balance::RepairOnly, 0),
+        "no healthy replica may move unless requested"
     );
     assert_eq!(cluster.policy.split_bytes, 0, "no shard may split unless requested");
     client.split_blocking([0x50]).unwrap();

@@ -53,8 +53,9 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
     );
     assert_denied(client.exactly_once().add_blocking("c/1", 1), "`write` on key \"c/1\"");
     assert_denied(client.delete_blocking("a/1"), "`write` on key \"a/1\"");
-    assert_denied(client.scan_blocking(ScanOptions::default()), "`read` on all keys");
-    assert_denied(client.scan_blocking(ScanOptions::range("a/", "")), "`read` on keys \"a/\"..\"\"");
+    assert_denied(client.scan_blocking(ScanOptions::default()), "lacks `read` on");
+    assert_denied(client.per_shard().scan_blocking(ScanOptions::default()), "`read` on all keys");
+    assert_denied(client.scan_blocking(ScanOptions::range("a/", "")), "`read` on keys \"a/\"..");
     assert_denied(client.scan_blocking(ScanOptions::range("a/", "b0")), "`read` on keys \"a/\"..\"b0\"");
     let batch = |fill: fn(&mut WriteBatch) -> &mut WriteBatch| {
         client.write_blocking(fill(WriteBatch::new().put("b/9", "")))

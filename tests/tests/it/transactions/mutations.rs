@@ -235,7 +235,7 @@ fn oversized_mutation_result_fails_whole_commit() {
     assert_eq!(client.write_across_blocking(&batch), Ok(CommitOutcome::ConditionFailed { condition: 2 }));
     assert_eq!(client.get_blocking("a"), Ok(None));
     let in_one_shard = client.write_blocking(WriteBatch::new().add("y", 1).mutate("z", grow()));
-    assert_eq!(in_one_shard, Ok(WriteOutcome::ConditionFailed { condition: 1 }));
+    assert_matches!(in_one_shard, Err(floe::WriteError::Refused(why)) if why.contains("mutation 1 "));
     assert_eq!(client.get_blocking("y"), Ok(None));
     let far = Mutation::AddI64 { offset: u32::MAX, amount: 1 };
     assert_matches!(client.begin().try_mutate("a", far), Err(TransactError::TooLarge(_)));

@@ -147,7 +147,7 @@ fn delete_command_validates_range_and_clears_it_for_restore() {
     let rows = all_rows(&client);
     let dir = backup_of(&client);
     let restore = format!("restore {}", dir.path().display());
-    assert!(outcome(&cluster, &restore).1.contains("floe delete"));
+    assert!(outcome(&cluster, &restore).1.contains("--replace"));
     for invalid_options in [
         "",
         " --prefix=",

@@ -135,7 +135,9 @@ impl CommonArgs {
         print_message(&format!("it covers {}\n", backup::describe_range(&covered)));
         let range = self.options()?.range;
         if self.prefix.is_some() && !covered.covers(&range) {
-            return Err(Failure::Negative(BackupError::NotCovered { range, covered }.to_string()));
+            return Err(Failure::Negative(
+                BackupError::NotCovered { range, covered: covered.into() }.to_string(),
+            ));
         }
         Ok(done)
     }

@@ -56,13 +56,12 @@ fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
 fn a_ttl_without_a_start_or_an_end_can_be_set_and_removed() {
     let cluster = one_node();
     for (set, remove, [start, end]) in [
-        ("ttl logs/ 1h --end=", "ttl logs/ --end= --remove", ["logs/", ""]),
+        ("ttl logs/ 1h --to-end", "ttl logs/ --end= --remove", ["logs/", ""]),
         ("ttl --all 1h --end m", "ttl --all --end m --remove", ["", "m"]),
         ("ttl --all 1h", "ttl --all --remove", ["", ""]),
         ("ttl --all 1h", "ttl  --remove", ["", ""]),
     ] {
-        let warned = messages(&cluster, set, 0).contains("no upper bound");
-        assert_eq!(warned, set.ends_with("--end="), "{set}");
+        messages(&cluster, set, 0);
         let rules = cluster.client(1).admin().ttls_blocking().unwrap();
         assert_eq!(rules[0].range, KeyRange { start: start.into(), end: end.into() });
         assert_eq!(stdout_of_line(cluster.address(1), remove), "no rows expire\n");

@@ -113,7 +113,7 @@ impl Requests {
             deleted.mutate(key, Mutation::CompareAndDelete("other".into()));
         }
         assert!(self.write(equal.put("checked", "")).is_err());
-        assert!(self.write(&added).is_err(), "the rows are not numbers");
+        assert!(self.write(added.if_absent("absent")).is_err(), "the rows are not numbers");
         self.write(&deleted).unwrap();
     }
 
