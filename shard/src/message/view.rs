@@ -18,7 +18,7 @@ pub trait View: Send + Sync {
     /// One of the machine's files cannot be read, or is corrupt.
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String>;
 
-    /// Returns what [`StateMachine::read`] would have returned when the view was taken.
+    /// Returns what `StateMachine::read` would have returned when the view was taken.
     ///
     /// # Errors
     /// As for [`View::get`].

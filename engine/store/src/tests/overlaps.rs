@@ -49,7 +49,7 @@ fn compaction_does_not_bring_back_rows_that_a_flush_has_cut_from_a_newer_input()
     apply(&mut store, 5, &payload(WriteBatch::new().delete_range("l", "n")));
 
     let flush = Mutex::new(store.flush(&head(5)));
-    let interruption = Arc::new(Interruption { flush, now: AtomicU64::new(floe_os::clock::now()) });
+    let interruption = Arc::new(Interruption { flush, now: AtomicU64::new(0) });
     simulate(Some(interruption.clone()));
     store.compact_now();
     simulate(None);

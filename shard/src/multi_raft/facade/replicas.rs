@@ -102,7 +102,7 @@ impl MultiRaft {
         self.table[slot].set_system(results.0, false);
     }
 
-    /// Creates the replica that a leader has ordered ([`crate::Output::creates`]). The replica is empty, and starts
+    /// Creates the replica that a leader has ordered in an event. The replica is empty, and starts
     /// running once its first record is durable. An outdated order is ignored.
     ///
     /// This creates only learners, because an empty voter might have forgotten its earlier votes and

@@ -160,9 +160,8 @@ impl MultiRaft {
         self.table.touch(slot);
     }
 
-    /// Submits a request of a transaction, a snapshot, a watch or a merge. The reply follows in
-    /// [`MultiRaft::take_events`]. A rejection, or the result of a proposed entry such as a cleanup, follows in
-    /// [`crate::Output::answers`].
+    /// Submits a request of a transaction, a snapshot, a watch or a merge. Its response follows in the
+    /// [`crate::Output`] of a turn.
     ///
     /// # Errors
     /// The answer, if it is available immediately.
@@ -340,7 +339,7 @@ impl MultiRaft {
     /// is `Done` once the descriptor is applied.
     ///
     /// # Errors
-    /// As for [`MultiRaft::submit`]. The rejection is `WrongEpoch` if the descriptor is not newer, or changes the
+    /// As for [`MultiRaft::submit_write`]. The rejection is `WrongEpoch` if the descriptor is not newer, or changes the
     /// members.
     pub fn change_descriptor(
         &mut self,
