@@ -63,7 +63,7 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
     assert_denied(batch(|batch| batch.if_equals("c/1", "7")), "`write` on key \"c/1\"");
     assert_denied(batch(|batch| batch.put("c/1", "")), "`write` on key \"c/1\"");
     assert_denied(batch(|batch| batch.delete_range("b/", "d")), "`write` on keys \"b/\"..\"d\"");
-    assert_denied(batch(|batch| batch.delete_range("b/", "")), "`write` on keys \"b/\"..\"\\x80");
+    assert_matches!(batch(|batch| batch.delete_range("b/", "")), Err(WriteError::SpansShards { .. }));
     let left = engine.client().scan_blocking(ScanOptions::default()).unwrap();
     let left = Vec::from_iter(left.iter().map(|row| [&row.key[..], &row.value.value].concat()));
     assert_eq!(left, ["a/17", "b/18", "b/2", "c/17"].map(str::as_bytes));
