@@ -8,7 +8,7 @@ use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
 use crate::record::rare_events::SnapshotCallCounts;
 use bytes::Bytes;
-use floe_core::op::{HolderRequest, Op};
+use floe_core::op::Op;
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -77,9 +77,10 @@ pub(crate) struct ClientState {
     /// Whether the client has crashed, so that it sends nothing more.
     pub is_dead: AtomicBool,
     tickets: Mutex<BTreeSet<Ticket>>,
-    /// The client has not released the last snapshot that it has requested. Between attempts, that means it has failed.
-    has_unreleased_snapshot: AtomicBool,
-    /// The client has drawn a ticket although no snapshot had just failed.
+    /// The requests don't show whether that snapshot has failed. For example, the client releases a paged list of views
+    /// after it has read it, and also after that read has timed out.
+    has_requested_snapshot: AtomicBool,
+    /// The client has drawn a ticket without having tried a snapshot.
     pub has_queued_freely: AtomicBool,
 }
 
@@ -91,13 +92,9 @@ impl ClientState {
             Op::Transact(_, queue_entry) => queue_entry.map(|entry| entry.ticket),
             _ => None,
         };
-        match request {
-            Op::Snapshot { .. } => self.has_unreleased_snapshot.store(true, Relaxed),
-            Op::Holder(_, HolderRequest::Release(_)) => self.has_unreleased_snapshot.store(false, Relaxed),
-            _ => {}
-        }
+        self.has_requested_snapshot.fetch_or(matches!(request, Op::Snapshot { .. }), Relaxed);
         if ticket.is_some_and(|ticket| self.tickets().insert(ticket))
-            && !self.has_unreleased_snapshot.load(Relaxed)
+            && !self.has_requested_snapshot.load(Relaxed)
         {
             self.has_queued_freely.store(true, Relaxed);
         }

@@ -88,7 +88,7 @@ pub(crate) async fn read(port: Arc<dyn ClientPort>) {
         Ok(_) | Err(_) => {}
     }
     if reader.state().has_queued_freely.load(Relaxed) {
-        port.checkers().fail("no claims", "`read` has queued although no snapshot had failed".into());
+        port.checkers().fail("no claims", "`read` has queued without having tried a snapshot".into());
     }
 }
 
