@@ -24,7 +24,8 @@ impl Client {
     /// Reads many keys from any shards. Returns a value or `None` for each key, in the order of the keys.
     ///
     /// The values come from one state of the cluster, as in [`Client::read`], unless the client reads
-    /// [per shard](Client::per_shard). Rows on disk are read in parallel. The timeout applies to the whole call.
+    /// [per shard](Client::per_shard). Rows on disk are read in parallel. Per shard, the timeout applies to the
+    /// whole call, and otherwise as it does in `read`.
     ///
     /// # Errors
     /// The error of the first key that cannot be read.

@@ -11,8 +11,9 @@
 //! | versions, by a recovery | the plan's `number` | the versions of the meta shard, which its leader raises |
 //! | versions, by a restore | the versions of the meta shard | |
 //!
-//! The survivors may have been cut off from the meta shard during a restore, and so have no record of it. Both
-//! therefore take their versions from the wall clock, and skip beyond it only if the known versions already have.
+//! The survivors may have been cut off from the meta shard during a restore, and so have no record of it.
+//! Restores and recoveries therefore take their versions from the wall clock, and skip beyond it only if the known
+//! versions already have.
 
 use floe_raft::{Nanos, if_planted};
 use floe_shard::Descriptor;

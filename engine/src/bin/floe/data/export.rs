@@ -1,7 +1,7 @@
 //! `floe export` writes all rows of a cluster, or a range of them, with one row per line.
 //!
-//! The export is an ordinary scan that tracks the next key to write. If it is interrupted, it prints the command
-//! line that resumes from that key.
+//! The export scans one state of the cluster, and tracks the next key to write. If it is interrupted, that state is
+//! gone, so the command line that it prints continues from that key with `--per-shard`.
 
 mod output;
 
