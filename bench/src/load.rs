@@ -11,6 +11,7 @@
 //! Normally each key belongs to one caller, which makes reads easy to verify. The callers of [`ycsb`] share their
 //! keys, so a [`ledger`] verifies their reads instead.
 
+pub mod additions;
 pub mod caller;
 pub mod executor;
 pub mod external;

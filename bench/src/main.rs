@@ -37,8 +37,8 @@ use crate::common::allocator;
 use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_COULD_NOT_RUN, EXIT_NOT_INSTALLED};
 use crate::components::{peer, put_floor, raft, store};
 use crate::operations::{elastic, idle, import, merge, split};
-use crate::read_write::{cluster, inserts, overload, soak, watch};
-use crate::transactions::{bank, counters, reads, tpcc};
+use crate::read_write::{cluster, overload, soak, watch};
+use crate::transactions::{bank, reads, tpcc};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use floe::cli::help::{self, Group};
 use std::process::ExitCode;
@@ -84,8 +84,8 @@ struct Cli {
 
 /// The headings under which the help lists the subcommands.
 const GROUPS: &[Group] = &[
-    ("Reads and writes", &["cluster", "ycsb", "tables", "overload", "inserts", "watch", "soak"]),
-    ("Transactions and counters", &["bank", "tpcc", "reads", "counters"]),
+    ("Reads and writes", &["cluster", "ycsb", "tables", "overload", "watch", "soak"]),
+    ("Transactions", &["bank", "tpcc", "reads"]),
     ("Cluster operations", &["import", "elastic", "split", "merge", "idle"]),
     ("Components and baselines", &["raft", "store", "put-floor", "peer"]),
     ("Tuning and reports", &["tune", "compare", "sum", "figures"]),
@@ -127,16 +127,12 @@ enum Benchmark {
     Split(split::SplitOptions),
     /// Merge the shards of a dropped table under load; requires the `floe` binary
     Merge(merge::MergeOptions),
-    /// Increment counters exactly once while nodes are killed
-    Counters(counters::CounterOptions),
     /// Run transactions that transfer money between accounts, with concurrent audits and optional node kills
     Bank(bank::BankOptions),
     /// Run TPC-C's transactions and consistency checks for several terminal counts; does not report tpmC
     Tpcc(tpcc::TpccOptions),
     /// Compare `transact`, `read` and snapshots for reading: their latency, and what they cost concurrent writers
     Reads(reads::ReadOptions),
-    /// Insert new keys into one shard, with and without `if_absent`
-    Inserts(inserts::InsertOptions),
     /// Measure the cost of watches, their event latency, and the rate at which rows expire
     Watch(watch::WatchOptions),
     /// Run a mixed load for a long time, and fail if resource usage or latency grows; requires the `floe` binary
@@ -185,11 +181,9 @@ fn main() -> ExitCode {
         Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Split(options) => split::run(&options),
         Benchmark::Merge(options) => merge::run(&options),
-        Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Bank(options) => bank::run(&options),
         Benchmark::Tpcc(options) => tpcc::run(&options),
         Benchmark::Reads(options) => reads::run(&options),
-        Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Watch(options) => watch::run(&options),
         Benchmark::Soak(options) => soak::run(&options),
         Benchmark::Idle(options) => idle::run(&options),

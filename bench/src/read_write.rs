@@ -1,7 +1,6 @@
 //! Benchmarks of reads, writes and watches.
 
 pub mod cluster;
-pub mod inserts;
 pub mod overload;
 pub mod soak;
 pub mod watch;

@@ -470,11 +470,6 @@ fn splits_under_load_lose_no_write() {
 }
 
 #[test]
-fn counters_stay_exact_while_nodes_are_killed() {
-    assert_succeeds_and_prints("counters --kills 3 --kill-every 0.5 --workers 16", ": exact");
-}
-
-#[test]
 fn bank_totals_stay_right_while_a_node_is_killed() {
     assert_succeeds_and_prints(
         "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
@@ -507,8 +502,11 @@ fn reads_succeed_beside_writers() {
 }
 
 #[test]
-fn inserts_evaluate_every_condition_correctly() {
-    assert_succeeds_and_prints("inserts --rows 100", "\n0 conditions");
+fn conditional_inserts_and_additions_are_verified_and_leave_only_known_rows() {
+    assert_succeeds_and_prints(
+        "cluster --phases if-absent,add,e --keys 200 --shards 3 --concurrency 8 --seconds 0.3 --warmup 0",
+        "0 lost, 0 wrong",
+    );
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Error {
             Self::Transfer(error) => {
                 !matches!(error, TransferError::OutcomeUnknown(_) | TransferError::Unavailable(_))
             }
-            Self::Cluster(error) => !matches!(error, ClusterError::Unanswered(_)),
+            Self::Cluster(error) => !matches!(error, ClusterError::Unanswered(_) | ClusterError::Stopped),
             Self::Open(_)
             | Self::Connect(_)
             | Self::Read(_)

@@ -52,6 +52,7 @@ pub use floe_core::bounds::KeyBounds;
 use floe_core::op::{Op, Response};
 use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::routing_table::Position;
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::transaction::SnapshotCache;
@@ -201,7 +202,7 @@ impl Client {
             return Err(CommandError::BatchTooLarge(len).into());
         }
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, RoutingKey::Key(Bytes::copy_from_slice(key)), || {
+        self.start_write(shard, RoutingKey::Given(Position::At(Bytes::copy_from_slice(key))), || {
             Ok(CommandHead { range_epoch, wants_reply, stamp: None }.join(payload))
         })
     }

@@ -1,9 +1,8 @@
-//! Drives [`RoutedRequest`]s to completion, for both embedded and remote clients.
+//! Starts [`RoutedRequest`]s, for both embedded and remote clients, and gives them the clock, the timers and the I/O.
 //!
-//! `RoutedRequest` decides where to send a request and whether to retry it. This module supplies the clock, the
-//! timers and the I/O. Retries are driven by callbacks: the thread that delivers a response also sends the next
-//! attempt, so a call makes progress whether or not its future is polled. For example, if a shard has split and
-//! rejects a write, the core that delivers the rejection reroutes the write to the new shard.
+//! Most calls end with their first response, which a callback passes on. Any other call becomes a task that runs on
+//! whichever thread delivers its next response, so it makes progress whether or not its future is polled. For example,
+//! if a shard has split and rejects a write, the core that delivers the rejection sends the write to the new shard.
 //!
 //! Attempts that need a backoff are sent by one timer thread per process, which exits when it has no more timers.
 
@@ -15,6 +14,7 @@ use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
+use floe_core::routing::task;
 use floe_core::seam::Misrouted;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
@@ -22,15 +22,11 @@ use floe_raft::Nanos;
 use floe_shard::{Consistency, KeyRange, Rejection, StateView, Versioned, ViewId};
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The destination of a caller's requests: a node's mailboxes, or a remote client's connections.
 pub(crate) trait RequestSink: Send + Sync + 'static {
-    /// Whether a request whose key falls in a gap of the routing table must wait for [`RequestSink::look_up`]. This
-    /// is false on a node, whose routing table fills its gaps automatically.
-    const LOOKS_UP: bool = false;
-
     fn routing_table(&self) -> &RoutingTable;
     /// The published views that the caller may read, if the node is in its process.
     fn cells(&self) -> Option<&ReadCells> {
@@ -68,110 +64,42 @@ pub(crate) fn start(
     routed_request: RoutedRequest,
     done: impl FnOnce(Response) + Send + 'static,
 ) -> Result<(), Rejection> {
-    DispatchedCall { sink: Arc::downgrade(sink), routed_request, done }
-        .send(sink)
-        .map_err(|(rejection, _)| rejection)
+    if routed_request.position_in_gap().is_some() {
+        spawn(sink.clone(), routed_request, None, done);
+        return Ok(());
+    }
+    let (request, deadline) = routed_request.copy(clock::now);
+    // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
+    let weak = Arc::downgrade(sink);
+    let on_response = move |response| {
+        if let Response::Rejected(_) | Response::Unknown(_) = response
+            && let Some(sink) = weak.upgrade()
+        {
+            return spawn(sink, routed_request, Some(response), done);
+        }
+        done(routed_request.finish(response));
+    };
+    sink.send(request, deadline, Slot::calling(Box::new(on_response)))
+}
+
+/// Runs the rest of a call as a task, which keeps the sink alive until the call's deadline at most.
+fn spawn(
+    sink: Arc<impl RequestSink>,
+    routed_request: RoutedRequest,
+    response: Option<Response>,
+    done: impl FnOnce(Response) + Send + 'static,
+) {
+    task::spawn(async move {
+        let response = routed_request.run(&SinkPort(sink), response).await;
+        done(response);
+    });
 }
 
 impl<W: RequestSink> Rerouter for W {
     fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Response) + Send>) {
         let Misrouted { request, deadline, rejection } = misrouted;
         let routed_request = RoutedRequest::new(request, RoutingKey::Inside, deadline);
-        DispatchedCall { sink: Arc::downgrade(&self), routed_request, done }
-            .on_answer(Response::Rejected(rejection));
-    }
-}
-
-/// A call in progress. It is owned by whichever slot or timer will advance it next.
-struct DispatchedCall<W, F> {
-    /// Weak to avoid a reference cycle, because a sink holds the slots of its requests.
-    sink: Weak<W>,
-    routed_request: RoutedRequest,
-    done: F,
-}
-
-impl<W: RequestSink, F: FnOnce(Response) + Send + 'static> DispatchedCall<W, F> {
-    /// Sends the next attempt, or first looks up its range. An immediate rejection is returned together with the
-    /// slot that owns the call.
-    fn send(self, sink: &W) -> Result<(), (Rejection, Arc<Slot>)> {
-        if W::LOOKS_UP
-            && let Some(position) = self.routed_request.position_in_gap()
-        {
-            let bytes = self.routed_request.size();
-            let deadline = self.routed_request.deadline();
-            let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
-            return sink
-                .look_up(position, bytes, deadline, slot.clone())
-                .map_err(|rejection| (rejection, slot));
-        }
-
-        let (request, deadline) = self.routed_request.copy(clock::now);
-        let slot = Slot::calling(Box::new(|answer| self.on_answer(answer)));
-        sink.send(request, deadline, slot.clone()).map_err(|rejection| (rejection, slot))
-    }
-
-    fn on_lookup(mut self, answer: Response) {
-        if answer != Response::Done {
-            return self.on_answer(answer);
-        }
-        let Some(sink) = self.sink.upgrade() else {
-            return self.fail_unavailable("the client is gone".into());
-        };
-        let next = self.routed_request.on_lookup(clock::now(), sink.routing_table());
-        self.advance(next);
-    }
-
-    fn on_answer(mut self, answer: Response) {
-        let has_failed = matches!(answer, Response::Rejected(_) | Response::Unknown(_));
-        if !has_failed {
-            return self.finish(answer);
-        }
-        let Some(sink) = self.sink.upgrade() else { return self.finish(answer) };
-        if W::LOOKS_UP
-            && let Response::Rejected(Rejection::NoSuchShard { .. }) = answer
-            && let Some(position) = self.routed_request.position()
-        {
-            // The shard may have been removed before the node started. Refresh the route in the background, so that
-            // a later attempt can use it.
-            _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
-        }
-        let next = self.routed_request.on_response(clock::now(), answer, sink.routing_table());
-        self.advance(next);
-    }
-
-    /// Sends the next attempt after the given delay, or finishes the call with the given response.
-    fn advance(self, next: Result<Nanos, Response>) {
-        match next {
-            Ok(0) => self.send_again(),
-            Ok(pause) => match callbacks_at(clock::now() + pause) {
-                Ok(mut due) => due.push(Box::new(|| self.send_again())),
-                Err(error) => self.fail_unavailable(format!("can't start a thread to retry: {error}")),
-            },
-            Err(answer) => self.finish(answer),
-        }
-    }
-
-    fn send_again(mut self) {
-        let Some(sink) = self.sink.upgrade() else {
-            return self.fail_unavailable("the client is gone".into());
-        };
-        if let Err(answer) = self.routed_request.reroute(sink.routing_table()) {
-            return self.finish(answer);
-        }
-        if let Err((rejection, slot)) = self.send(&sink) {
-            slot.answer(Response::Rejected(rejection));
-        }
-    }
-
-    fn fail_unavailable(self, reason: String) {
-        self.finish(Response::Rejected(Rejection::Unavailable { reason }));
-    }
-
-    fn finish(self, answer: Response) {
-        let answer = self.routed_request.final_response(answer);
-        // Release the write's sequence number before the caller can start its next write.
-        drop(self.routed_request);
-        (self.done)(answer);
+        spawn(self, routed_request, Some(Response::Rejected(rejection)), done);
     }
 }
 
@@ -212,8 +140,8 @@ impl<S: RequestSink> Port for SinkPort<S> {
         self.0.routing_table()
     }
 
-    fn look_up(&self, position: Position, deadline: Nanos) -> Wait {
-        begin(deadline, |slot| self.0.look_up(position, 0, deadline, slot))
+    fn look_up(&self, position: Position, bytes: usize, deadline: Nanos) -> Wait {
+        begin(deadline, |slot| self.0.look_up(position, bytes, deadline, slot))
     }
 
     fn send(&self, request: Op, deadline: Nanos) -> Wait {

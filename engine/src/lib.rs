@@ -155,7 +155,6 @@ pub use floe_raft::{ConfigError, Mark, Membership, ReplicaId};
 pub use floe_shard::descriptor::{Descriptor, KeyRange};
 pub use floe_shard::request::{
     BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Row, Seat, UnknownReason, Versioned,
-    ViewId,
 };
 pub use floe_shard::transaction::TRANSACTION_BYTES_MAX;
 pub use floe_shard::{
@@ -166,4 +165,4 @@ pub use hdrhistogram::Histogram;
 
 // These appear in the signatures of `state_machine`, but applications have no need to name them here.
 #[doc(hidden)]
-pub use floe_shard::{Rejection, Rest, ShardResponse, StateView};
+pub use floe_shard::{Rejection, Rest, ShardResponse, StateView, ViewId};

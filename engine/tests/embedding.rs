@@ -120,7 +120,7 @@ fn concurrent_stops_release_the_directory_and_keep_acknowledged_writes() {
     assert_matches!(refused, WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_), "{refused}");
     engine.stop();
     assert_matches!(client.put_blocking("late", ""), Err(WriteError::Unavailable(_)));
-    assert_matches!(client.get_blocking("late"), Err(ReadError::Unavailable(_)));
+    assert_matches!(client.get_blocking("late"), Err(ReadError::Stopped));
     assert!(engine.status().cores.is_empty() && engine.failure().is_none() && engine.notice().is_none());
     assert!(engine.metrics().commits >= written);
     drop(engine);

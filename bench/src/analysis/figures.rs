@@ -23,7 +23,7 @@ use self::tables::TABLES;
 use crate::common::data_dir::DataDir;
 use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_NOT_INSTALLED};
 use crate::common::progress::Progress;
-use crate::harness::processes::FloeBinary;
+use crate::harness::processes::FloeOption;
 use crate::measure::machine::{self, Machine};
 use crate::measure::usage;
 use crate::report::ReportHeader;
@@ -69,9 +69,8 @@ pub struct FiguresOptions {
     /// Regenerate the documentation's tables and plot from bench/results, without measuring
     #[arg(long, exclusive = true)]
     rewrite: bool,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     /// Data directory [default: a new directory in ./target, or in . if that does not exist]
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -198,7 +197,7 @@ fn run_passes(
         |&(pass, job): &(usize, &Job)| job.runs_in(pass) == pass && results.needs_more_runs(job, pass);
     let plan = Vec::from_iter(passes.filter(is_due));
     if plan.iter().any(|(_, job)| job.needs_floe()) {
-        FloeBinary::find(options.floe.as_deref())?;
+        options.floe.find()?;
     }
 
     let seconds = |job: &Job| u64::from(if options.quick { QUICK_SECONDS } else { job.seconds });
@@ -264,7 +263,7 @@ fn run_job(
         let mut command = Command::new(std::env::current_exe()?);
         command.args(&arguments).arg("--json").arg(&json).arg("--dir").arg(data_dir);
         if job.needs_floe()
-            && let Some(floe) = &options.floe
+            && let Some(floe) = &options.floe.path
         {
             command.arg("--floe").arg(floe);
         }

@@ -6,7 +6,7 @@
 use crate::common::error::BenchError;
 use crate::common::options::Endpoints;
 use crate::common::setup::{Route, Setup, Store};
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeOption, NodeProcesses};
 use crate::load::external::ExternalCluster;
 use crate::load::local_cluster::{LocalCluster, NodeLayout};
 use crate::load::nodes::Nodes as _;
@@ -14,7 +14,7 @@ use crate::load::worker::Target;
 use crate::measure::usage;
 use clap::Args;
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -39,10 +39,9 @@ pub struct Kills {
     /// Use `Client::connect` over loopback TCP; CPU time includes both the client and the nodes
     #[arg(long, conflicts_with_all = ["kills", "endpoints"])]
     remote: bool,
-    /// Path to the `floe` binary, for --kills [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
+    #[command(flatten)]
     #[serde(skip)]
-    floe: Option<PathBuf>,
+    floe: FloeOption,
     #[command(flatten)]
     #[serde(skip)]
     running: Endpoints,
@@ -77,7 +76,7 @@ impl Kills {
             return measured;
         }
 
-        let floe = FloeBinary::find(self.floe.as_deref())?;
+        let floe = self.floe.find()?;
         let mut nodes = NodeProcesses::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
         let client = nodes.client_of_fixed_shards()?;
         let clients = Vec::from_iter((0..callers.div_ceil(256)).map(|_| client.exactly_once()));

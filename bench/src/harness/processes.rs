@@ -1,11 +1,11 @@
 //! Runs nodes as child processes so that they can be killed, and runs other `floe` commands against them.
 
-use floe::Client;
-
 use crate::common::error::BenchError;
 use crate::common::setup::Store;
 use crate::load::local_cluster::{fix_shards, free_ports};
 use crate::measure::usage;
+use clap::Args;
+use floe::Client;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -15,19 +15,28 @@ use std::process::{Child, Command, Stdio};
 /// The text that a node prints once it serves requests.
 const READY: &str = "serves on";
 
+/// The option of the benchmarks that start node processes.
+#[derive(Args, Clone, Debug, Default)]
+pub struct FloeOption {
+    /// Path to the `floe` binary, if nodes run as processes [default: next to this executable]
+    #[arg(long = "floe", value_name = "PATH")]
+    pub path: Option<PathBuf>,
+}
+
+impl FloeOption {
+    pub fn find(&self) -> Result<FloeBinary, BenchError> {
+        let path = match &self.path {
+            Some(path) => path.clone(),
+            None => std::env::current_exe().map_err(BenchError::file("this program"))?.with_file_name("floe"),
+        };
+        if path.exists() { Ok(FloeBinary(path)) } else { Err(BenchError::NoFloeBinary { path }) }
+    }
+}
+
 /// The path of the `floe` binary.
 pub struct FloeBinary(PathBuf);
 
 impl FloeBinary {
-    /// Finds the binary at the given path, or by default in the same directory as this program.
-    pub fn find(path: Option<&Path>) -> Result<Self, BenchError> {
-        let path = match path {
-            Some(path) => path.into(),
-            None => std::env::current_exe().map_err(BenchError::file("this program"))?.with_file_name("floe"),
-        };
-        if path.exists() { Ok(Self(path)) } else { Err(BenchError::NoFloeBinary { path }) }
-    }
-
     /// Runs a `floe` command to completion, and returns its standard error.
     pub fn run<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Result<String, BenchError> {
         let output = Command::new(&self.0).args(arguments).output().map_err(BenchError::file(&self.0))?;

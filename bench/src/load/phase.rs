@@ -3,6 +3,7 @@
 //! The callers are divided among worker threads. Meanwhile the main thread samples the throughput, keeps the leader
 //! table up to date, and reads CPU time and the nodes' counters at both ends of the measured window.
 
+use crate::load::additions::SharedCounters;
 use crate::load::caller::ExpectedKeys;
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::tally::Tally;
@@ -36,6 +37,8 @@ pub enum Job {
     Transactions(TransactionKind),
     /// Run a YCSB workload on keys that all callers share.
     Ycsb(Mix),
+    /// Add to counters that all callers share.
+    Add,
     /// Send this many puts per second without waiting for responses.
     Flood { rate: f64 },
 }
@@ -169,6 +172,14 @@ impl Phase<'_> {
                 let mut all: Vec<_> = (0..callers).map(|number| ycsb::Caller::new(number, &keys)).collect();
                 let outcome = self.drive(&mut all, async |one, worker| one.work(worker).await);
                 *expected_keys = keys.into_expected_keys();
+                outcome
+            }
+            Job::Add => {
+                let counters = SharedCounters::new(self.nodes);
+                let target = self.target;
+                let mut all = Vec::from_iter(0..callers);
+                let mut outcome = self.drive(&mut all, async |one, worker| counters.work(*one, worker).await);
+                counters.finish(target, &mut outcome.tally);
                 outcome
             }
             Job::Flood { rate } => expected_keys.with_callers(self.threads, |all| {

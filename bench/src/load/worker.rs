@@ -5,9 +5,9 @@ use crate::common::setup::Route;
 use crate::load::executor::Timers;
 use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Operation, Tally};
-use crate::load::workload::{KeyState, fill_value, key};
+use crate::load::workload::{KeyState, Verdict, fill_value, key};
 use crate::measure::usage;
-use floe::{Call, Client, ReadError, WriteError};
+use floe::{Call, Client, ReadError, WriteBatch, WriteError};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::pin;
@@ -216,6 +216,23 @@ impl<'a> Worker<'a> {
         let mut value = self.value.borrow_mut();
         fill_value(state.id, state.issued, &mut value);
         self.target.client(state.shard, next_client).put(prefix::before(&key(state.id)), &*value)
+    }
+
+    /// Like [`Self::put`], for a key that was never written, and on the condition that it does not exist.
+    pub async fn put_if_absent(&self, state: &KeyState, next_client: &mut usize) -> Result<u64, ErrorKind> {
+        let key = prefix::before(&key(state.id)).into_owned();
+        let mut value = vec![0; self.target.payload];
+        fill_value(state.id, state.issued, &mut value);
+        let call = self
+            .target
+            .client(state.shard, next_client)
+            .write(WriteBatch::new().if_absent(&key).put(key, value));
+        call.await.map_err(|error| self.write_failed(&error))?.written().map_err(|_| {
+            self.tally
+                .borrow_mut()
+                .verdict(Verdict::Wrong, || format!("{state:?} is new, but `if_absent` failed"));
+            ErrorKind::Rejected
+        })
     }
 
     /// Counts a failed write, and returns its kind.

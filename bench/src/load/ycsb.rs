@@ -50,6 +50,8 @@ pub enum Action {
     Update,
     /// Writes a new key.
     Insert,
+    /// Writes a new key, on the condition that it does not exist.
+    InsertIfAbsent,
     /// Reads a short range.
     Scan,
     /// Reads a key and then writes it, without a condition.
@@ -164,25 +166,29 @@ impl<'a> Caller<'a> {
         let action = if self.random.below(100) < mix.percent { mix.first } else { mix.second };
         match action {
             Action::Read => self.read(id, worker).await,
-            Action::Update => self.write(id, worker).await,
+            Action::Update => self.write(id, action, worker).await,
             Action::Scan => self.scan(id, worker).await,
             Action::ReadModifyWrite => {
                 self.read(id, worker).await?;
-                self.write(id, worker).await
+                self.write(id, action, worker).await
             }
-            Action::Insert => {
+            Action::Insert | Action::InsertIfAbsent => {
                 let id = ledger.add(|id| nodes.shard_of(&key(id)));
-                let outcome = self.write(id, worker).await;
+                let outcome = self.write(id, action, worker).await;
                 self.keys.end_insert(id, outcome.is_ok());
                 outcome
             }
         }
     }
 
-    async fn write(&mut self, id: u32, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+    async fn write(&mut self, id: u32, action: Action, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
         let write = self.keys.ledger.begin_write(id);
-        let outcome =
-            worker.put(&write.0, &mut self.next_client).await.map_err(|error| worker.write_failed(&error));
+        let outcome = match action {
+            Action::InsertIfAbsent => worker.put_if_absent(&write.0, &mut self.next_client).await,
+            _ => {
+                worker.put(&write.0, &mut self.next_client).await.map_err(|error| worker.write_failed(&error))
+            }
+        };
         let verdict = self.keys.ledger.end_write(write, outcome);
         if verdict != Verdict::Right {
             worker

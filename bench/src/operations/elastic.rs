@@ -19,7 +19,7 @@ use crate::common::error::BenchError;
 use crate::common::options::{Output, not_negative};
 use crate::common::progress::Progress;
 use crate::common::text::{micros, optional_micros, table_row, whole};
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeBinary, FloeOption, NodeProcesses};
 use crate::harness::traffic::{self, Second, Traffic};
 use crate::load::tally::Tally;
 use crate::report::page::Page;
@@ -62,9 +62,8 @@ pub struct ElasticOptions {
     /// Size in megabytes of the shard whose move is compared with a raw copy
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     move_megabytes: u32,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     /// Write an HTML report with throughput and p99 over time to this file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -99,7 +98,7 @@ struct Step {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
-    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let floe = options.floe.find()?;
     let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let (steps, mut traffic) = resize(options, &floe, &data_dir.path().join("cluster"))?;
     let (transfer, moved) =

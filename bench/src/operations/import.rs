@@ -12,7 +12,7 @@ use crate::common::options::{Output, not_negative};
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::whole;
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeBinary, FloeOption, NodeProcesses};
 use crate::measure::usage;
 use crate::operations::import::rows::{Comparison, Rows};
 use crate::report::{ReportHeader, write_json};
@@ -20,7 +20,7 @@ use clap::{Args, value_parser};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -57,9 +57,8 @@ pub struct ImportOptions {
     /// Seconds between restarting one node and killing the next; 0 = no kills during the import
     #[arg(long, default_value = "1", value_name = "SECONDS", value_parser = not_negative)]
     kill_every: f64,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long)]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     #[command(flatten)]
     output: Output,
 }
@@ -100,7 +99,7 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a row is lost or wrong.
 pub fn run(options: &ImportOptions) -> Result<bool, BenchError> {
-    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let floe = options.floe.find()?;
     let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let mut rows = Rows::new(options.seed, options.rows);
     rows.padding = options.padding;

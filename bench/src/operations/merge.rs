@@ -4,7 +4,6 @@
 //! merge automatically, while a remote client reads and writes a small set of rows that is spread over all of them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ use crate::common::error::BenchError;
 use crate::common::options::Output;
 use crate::common::progress::Progress;
 use crate::common::text::optional_micros;
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeOption, NodeProcesses};
 use crate::harness::traffic::{self, Traffic};
 use crate::report::{ReportHeader, write_json};
 
@@ -39,9 +38,8 @@ pub struct MergeOptions {
     /// Operations per second, with nine reads per write
     #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     #[command(flatten)]
     output: Output,
 }
@@ -61,7 +59,7 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
-    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let floe = options.floe.find()?;
     let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let mut nodes = NodeProcesses::bootstrap(&floe, data_dir.path(), "shards = 1")?;
     (0..2).try_for_each(|_| nodes.join())?;

@@ -13,13 +13,12 @@ use crate::common::options::Output;
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::{micros, table_row};
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeOption, NodeProcesses};
 use crate::harness::traffic::Traffic;
 use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::Client;
 use serde::Serialize;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -40,9 +39,8 @@ pub struct SplitOptions {
     /// Background operations per second in addition to the probes, with nine reads per write
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     #[command(flatten)]
     output: Output,
 }
@@ -74,7 +72,7 @@ type Longest = [Duration; PROBES.len()];
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
-    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let floe = options.floe.find()?;
     let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let nodes = NodeProcesses::start(&floe, data_dir.path(), 3, "shards = 1", Store::Lsm)?;
     let client = nodes.client()?.exactly_once();

@@ -266,7 +266,7 @@ fn print_warnings(outcome: &PhaseOutcome, options: &ClusterOptions) {
 fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
     let usual = match workload {
         Workload::YcsbD => Distribution::Latest,
-        Workload::Insert => Distribution::Uniform,
+        Workload::Insert | Workload::IfAbsent => Distribution::Uniform,
         _ => Distribution::Zipfian,
     };
     let distribution = chosen.unwrap_or(usual);
@@ -274,6 +274,8 @@ fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
     match workload {
         Workload::Put => Job::Work { reads_percent: 0 },
         Workload::Insert => ycsb(0, Action::Read, Action::Insert),
+        Workload::IfAbsent => ycsb(0, Action::Read, Action::InsertIfAbsent),
+        Workload::Add => Job::Add,
         Workload::Get | Workload::ColdGet => Job::Work { reads_percent: 100 },
         Workload::Mixed => Job::Work { reads_percent: 90 },
         Workload::TxGets => Job::Transactions(TransactionKind::Gets),

@@ -20,7 +20,7 @@ use crate::common::options::{Output, positive, shard_count};
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::whole;
-use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::harness::processes::{FloeOption, NodeProcesses};
 use crate::harness::traffic::{self, Traffic};
 use crate::measure::usage;
 use crate::report::{ReportHeader, write_json};
@@ -29,7 +29,6 @@ use floe::Client;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -59,9 +58,8 @@ pub struct SoakOptions {
     /// Number of shards
     #[arg(long, default_value_t = 48, value_parser = shard_count())]
     shards: u32,
-    /// Path to the `floe` binary [default: next to this executable]
-    #[arg(long, value_name = "PATH")]
-    floe: Option<PathBuf>,
+    #[command(flatten)]
+    floe: FloeOption,
     #[command(flatten)]
     output: Output,
 }
@@ -110,7 +108,7 @@ struct Load {
 
 /// Runs the benchmark. Returns false if a check failed or something has a trend.
 pub fn run(options: &SoakOptions) -> Result<bool, BenchError> {
-    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let floe = options.floe.find()?;
     let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let settings = format!("shards = {}\nmemory_bytes = \"{NODE_MEMORY}\"", options.shards);
     let mut nodes = NodeProcesses::start(&floe, data_dir.path(), NODES, &settings, Store::Lsm)?;

@@ -4,14 +4,13 @@
 //!
 //! `is_retryable` means the same on every type: the same call may succeed later, and repeating it cannot apply a
 //! write twice. Its matches are exhaustive, so that whoever adds a variant has to make that decision.
-//!
-//! Programs expect a stopped node to report `Unavailable`, so that case has no variant of its own.
-//! `is_retryable` recognizes it by its text, `NODE_STOPPED`.
 
-use crate::op::{NODE_STOPPED, Response};
+use crate::op::Response;
 use floe_shard::CommandError;
 use floe_shard::request::{BusyReason, Rejection, UnknownReason};
 use std::time::Duration;
+
+const STOPPED: &str = "the node has shut down, or its core has failed: open it again, and use a new client";
 
 /// Why a call that inspects or changes the cluster failed. It is always safe to repeat such a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,15 +28,19 @@ pub enum ClusterError {
     /// No response arrived, for the given reason. If the call asked for a change, that change may have been made.
     #[error("no response: {0}")]
     Unanswered(String),
+    /// The client is embedded in a node that has shut down, or whose core has failed. If that happened during the
+    /// call, a change may have been made.
+    #[error("{STOPPED}")]
+    Stopped,
 }
 
 impl ClusterError {
     /// Returns whether the same call may succeed later. Repeating a change to the cluster is harmless, so this is
-    /// `true` for `Unanswered`, unless the client is embedded in a node that has stopped.
+    /// `true` for `Unanswered`.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Unanswered(reason) => !reason.ends_with(NODE_STOPPED),
-            Self::Refused(_) | Self::Denied(_) | Self::NoMetaShard(_) => false,
+            Self::Unanswered(_) => true,
+            Self::Stopped | Self::Refused(_) | Self::Denied(_) | Self::NoMetaShard(_) => false,
         }
     }
 }
@@ -226,20 +229,22 @@ pub enum WriteError {
         /// versions jump ahead at merges, recoveries and restores.
         version: u64,
     },
+    /// Not applied: the client is embedded in a node that has shut down, or whose core has failed.
+    #[error("{STOPPED}")]
+    Stopped,
 }
 
 impl WriteError {
     /// Returns whether the write is guaranteed not to have been applied and may succeed later. This is the check
     /// that a retry loop needs.
     ///
-    /// It is `false` for an unknown outcome, because a retry could apply the write twice. It is also `false` for an
-    /// embedded client whose node has stopped. An outage can last a long time, so a retry loop should still have a
-    /// limit.
+    /// It is `false` for an unknown outcome, because a retry could apply the write twice. An outage can last a long
+    /// time, so a retry loop should still have a limit.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Busy(_) | Self::TimedOut => true,
-            Self::Unavailable(reason) => reason != NODE_STOPPED,
-            Self::Invalid(_)
+            Self::Busy(_) | Self::TimedOut | Self::Unavailable(_) => true,
+            Self::Stopped
+            | Self::Invalid(_)
             | Self::SpansShards { .. }
             | Self::Rerouted
             | Self::Refused(_)
@@ -293,16 +298,21 @@ pub enum ReadError {
     /// The state machine rejected the read. Retrying will not help.
     #[error("refused: {0}")]
     Refused(String),
+    /// The client is embedded in a node that has shut down, or whose core has failed.
+    #[error("{STOPPED}")]
+    Stopped,
 }
 
 impl ReadError {
-    /// Returns whether the same read may succeed later. It is `false` for an embedded client whose node has
-    /// stopped.
+    /// Returns whether the same read may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Busy(_) | Self::TimedOut | Self::TooStale(_) | Self::SnapshotGone => true,
-            Self::Unavailable(reason) => reason != NODE_STOPPED,
-            Self::Invalid(_) | Self::Rerouted | Self::Denied(_) | Self::Refused(_) => false,
+            Self::Busy(_)
+            | Self::TimedOut
+            | Self::TooStale(_)
+            | Self::SnapshotGone
+            | Self::Unavailable(_) => true,
+            Self::Stopped | Self::Invalid(_) | Self::Rerouted | Self::Denied(_) | Self::Refused(_) => false,
         }
     }
 
@@ -345,6 +355,9 @@ pub enum TransferError {
     /// Leadership may have moved, or may still move. It is safe to ask again.
     #[error("the outcome is unknown ({0}): leadership may have moved, or may still move")]
     OutcomeUnknown(UnknownReason),
+    /// The leader is unchanged: the client is embedded in a node that has shut down, or whose core has failed.
+    #[error("{STOPPED}")]
+    Stopped,
 }
 
 impl TransferError {
@@ -352,9 +365,8 @@ impl TransferError {
     /// `true` for an unknown outcome as well.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Busy(_) | Self::TimedOut | Self::OutcomeUnknown(_) => true,
-            Self::Unavailable(reason) => reason != NODE_STOPPED,
-            Self::Refused(_) | Self::Denied(_) => false,
+            Self::Busy(_) | Self::TimedOut | Self::OutcomeUnknown(_) | Self::Unavailable(_) => true,
+            Self::Stopped | Self::Refused(_) | Self::Denied(_) => false,
         }
     }
 }
@@ -370,6 +382,7 @@ macro_rules! from_rejection {
                     $($rejection => $own,)*
                     Rejection::Busy(reason) => Self::Busy(reason),
                     Rejection::DeadlinePassed => Self::TimedOut,
+                    Rejection::Stopped => Self::Stopped,
                     Rejection::Denied { reason } => Self::Denied(reason),
                     Rejection::BadCommand { reason } => Self::Refused(reason),
                     other => Self::Unavailable(explain(&other)),
@@ -402,7 +415,7 @@ pub(crate) fn explain(rejection: &Rejection) -> String {
             format!("no replica of shard {shard} is reachable")
         }
         Rejection::Overwritten => "the request was dropped by a leader change".into(),
-        Rejection::Stopped => NODE_STOPPED.into(),
+        Rejection::Stopped => "the node has shut down".into(),
         Rejection::Unavailable { reason }
         | Rejection::BadCommand { reason }
         | Rejection::Denied { reason } => reason.clone(),

@@ -4,7 +4,7 @@
 //! Both functions run as background tasks and make one short attempt. They do not need to retry, because the
 //! placement driver or the frozen shard's leader starts them again until the merge is done.
 
-use crate::op::Response;
+use crate::op::{Op, Response};
 use crate::placement::{FreezeOutcome, MergeOrder};
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::Position;
@@ -43,14 +43,14 @@ pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }:
     let deadline = port.now() + 1_000 * MS;
     // `MayAbsorb` is a small request. It finds the leader before the state is sent, and fetches the left shard's
     // new descriptor afterwards.
-    let may_absorb = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
-    let send = || {
-        port.route(&left, deadline, |shard| port.send_to_leader(shard.route(), may_absorb.clone(), deadline))
-    };
-    if let Ok((route, _)) = send().await {
-        drop(
-            port.send_to_leader(route, LeaderRequest::Merge(MergeRequest::Absorb(snapshot)), deadline).await,
-        );
-        drop(send().await);
+    let may_absorb =
+        Arc::new(LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range)));
+    let mut route = None;
+    let op_for = |shard: &Descriptor| Op::Leader(*route.insert(shard.route()), may_absorb.clone());
+    if port.route(left.clone(), deadline, op_for).await.outcome().is_ok()
+        && let Some(route) = route
+    {
+        port.send_to_leader(route, LeaderRequest::Merge(MergeRequest::Absorb(snapshot)), deadline).await;
+        port.route(left, deadline, |shard| Op::Leader(shard.route(), may_absorb.clone())).await;
     }
 }

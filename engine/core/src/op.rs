@@ -24,10 +24,6 @@ use floe_shard::{
 };
 use std::sync::Arc;
 
-/// The `Unavailable` reason that stands for [`Rejection::Stopped`] in public errors and on the wire.
-pub const NODE_STOPPED: &str =
-    "the node has shut down, or its core has failed: open it again, and use a new client";
-
 /// The fixed overhead that byte budgets charge for an op, in addition to its keys and values.
 pub const OP_BYTES: usize = 136;
 
@@ -83,6 +79,8 @@ pub enum Response {
     Rows { rows: Vec<Row>, rest: Rest },
     /// The op succeeded and has no result.
     Done,
+    /// See [`ShardResponse::Undecided`].
+    Undecided,
     /// The response to an [`Op::Leader`].
     Leader(Box<LeaderResponse>),
     /// The response to a `Resume`, if the shard's writes stayed paused throughout.
@@ -368,6 +366,7 @@ impl From<ShardResponse> for Response {
             ShardResponse::Value(value) => Self::Value(value),
             ShardResponse::Rows { rows, rest } => Self::Rows { rows, rest },
             ShardResponse::Done => Self::Done,
+            ShardResponse::Undecided => Self::Undecided,
             ShardResponse::Rejected(rejection) => Self::Rejected(rejection),
             ShardResponse::Unknown(reason) => Self::Unknown(reason),
         }

@@ -214,7 +214,7 @@ impl Worker {
             match running.turn(now, effects) {
                 Ok(Progress::Running) => {}
                 Ok(Progress::Stopped) => {
-                    self.config.cells.close(running.multi().shards());
+                    self.config.cells.close(running.multi().replicas().shards());
                     effects.events.push(Event::Stopped);
                     self.phase = Phase::Ended("the node has shut down".into());
                 }
@@ -365,7 +365,7 @@ impl Worker {
         // The first failure is the root cause, so a later one does not replace it.
         let _ = self.config.metrics.failure.set(reason.clone());
         if let Phase::Running(running) = &mut self.phase {
-            self.config.cells.close(running.multi().shards());
+            self.config.cells.close(running.multi().replicas().shards());
             running.answer_all(now, effects);
         }
 

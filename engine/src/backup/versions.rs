@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::error::{ClusterError, ReadError};
 use bytes::Bytes;
 use floe_core::error::read_failure;
-use floe_core::op::{Outcome, Response};
+use floe_core::op::{Op, Outcome, Response};
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
@@ -58,15 +58,14 @@ pub(super) fn raise(
 /// Raises the versions of the shard that contains `key`, and returns that shard's end key.
 async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
     let caller = client.caller();
-    let position = Position::At(key.clone());
     let mut end = Bytes::new();
     let deadline = caller.deadline();
     while clock::now() < deadline {
-        let asked = caller.port.route(&position, deadline, |shard| {
+        let asked = caller.port.route(Position::At(key.clone()), deadline, |shard| {
             end = shard.range.end.clone();
-            caller.port.send_to_leader(shard.route(), LeaderRequest::RaiseVersions(floor), deadline)
+            Op::Leader(shard.route(), LeaderRequest::RaiseVersions(floor).into())
         });
-        if asked.await?.1 == Response::Leader(LeaderResponse::Done.into()) {
+        if asked.await.outcome()? == Response::Leader(LeaderResponse::Done.into()) {
             return Ok(end);
         }
     }

@@ -16,7 +16,7 @@ use crate::node_handle::NodeHandle;
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
 use floe_core::bounds::{KeyBounds, half_open};
-use floe_core::op::{NODE_STOPPED, Op, Response};
+use floe_core::op::{Op, Response};
 use floe_core::placement::{
     Change, ClusterStatus, Explanation, MetaRequest, MetaResponse, MoveStatus, NodeState, Policy, RangePin,
     StuckOrder,
@@ -93,7 +93,7 @@ impl Client {
         let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
         match self.local.upgrade() {
             Some(local) if is_running => Ok(local),
-            _ => Err(ClusterError::Unanswered(NODE_STOPPED.into())),
+            _ => Err(ClusterError::Stopped),
         }
     }
 }
@@ -101,7 +101,7 @@ impl Client {
 impl Admin {
     /// Returns the cluster's nodes, moves in progress, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
-        self.client.ask(MetaRequest::Status, |response| match response.into_meta()? {
+        self.client.ask(MetaRequest::Status, |response| match response.into_admin_result()? {
             MetaResponse::Status(status) => Ok(status),
             _ => Err(mismatched_response()),
         })
@@ -125,7 +125,7 @@ impl Admin {
 
     /// Reports where a shard's replicas are placed, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.client.ask(MetaRequest::Explain(shard.0), |response| match response.into_meta()? {
+        self.client.ask(MetaRequest::Explain(shard.0), |response| match response.into_admin_result()? {
             MetaResponse::Explanation(explanation) => Ok(explanation),
             _ => Err(mismatched_response()),
         })
@@ -133,7 +133,7 @@ impl Admin {
 
     /// Returns the moves that would start now under [`Balance::Full`](crate::Balance). This is a dry run.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.client.ask(MetaRequest::Plan, |response| match response.into_meta()? {
+        self.client.ask(MetaRequest::Plan, |response| match response.into_admin_result()? {
             MetaResponse::Plan(moves) => Ok(moves),
             _ => Err(mismatched_response()),
         })
@@ -144,7 +144,7 @@ impl Admin {
     /// # Errors
     /// [`ClusterError::Refused`] if the contacted node or the meta shard's leader runs a release without this call.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.client.ask(MetaRequest::Stuck, |response| match response.into_meta()? {
+        self.client.ask(MetaRequest::Stuck, |response| match response.into_admin_result()? {
             MetaResponse::Stuck(orders) => Ok(orders),
             _ => Err(mismatched_response()),
         })

@@ -9,12 +9,12 @@ use floe_core::routing::slot::{Slot, Wait};
 
 impl Client {
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::ChangeAt(None, change), |response| Ok(response.into_meta().map(drop)?))
+        self.ask(MetaRequest::ChangeAt(None, change), |response| response.into_admin_result().map(drop))
     }
 
     /// Records a version floor in the meta shard. This must happen before any range's versions are raised to it.
     pub(crate) fn record_versions(&self, floor: u64) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::RecordVersions(floor), |response| Ok(response.into_meta().map(drop)?))
+        self.ask(MetaRequest::RecordVersions(floor), |response| response.into_admin_result().map(drop))
     }
 
     pub(super) fn ask<T>(

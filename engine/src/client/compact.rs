@@ -49,7 +49,7 @@ pub(super) fn run(
     let begun = clock::now();
     let ask = |node: u64, address: &str| match &client.backend {
         Backend::Node(own) if own.mailboxes.iter().any(|mailbox| mailbox.is_closed()) => {
-            Err(ClusterError::Unanswered("the caller's node has stopped".into()))
+            Err(ClusterError::Stopped)
         }
         Backend::Node(own) if own.node.0 == node => own
             .cells

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Response};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::routing_table::Position;
 use floe_core::routing::slot::Wait;
 use floe_shard::{CommandError, KEY_BYTES_MAX, Route, VALUE_BYTES_MAX, Versioned};
 
@@ -87,7 +88,7 @@ impl Client {
         let route = Route { shard, range_epoch };
         let payload = Bytes::copy_from_slice(payload);
         let request = Op::Query { route, key: key.clone(), payload, consistency: self.consistency };
-        self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline))
+        self.dispatch(RoutedRequest::new(request, RoutingKey::Given(Position::At(key)), deadline))
             .map_err(ReadError::from_rejection)
     }
 }

@@ -25,29 +25,31 @@ impl Client {
 
     /// Returns those of the keys that are boundaries at which shards may be merged automatically.
     pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
-        self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |response| match response.into_meta()? {
-            MetaResponse::Automatic(keys) => Ok(keys),
-            _ => Err(mismatched_response()),
+        self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |response| {
+            match response.into_admin_result()? {
+                MetaResponse::Automatic(keys) => Ok(keys),
+                _ => Err(mismatched_response()),
+            }
         })
     }
 
     /// Allows shards to be merged automatically at these boundaries.
     #[doc(hidden)]
     pub fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |response| Ok(response.into_meta().map(drop)?))
+        self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |response| response.into_admin_result().map(drop))
     }
 
     /// Builds the error for a batch that crosses a shard boundary. A remote client also looks the boundary up
     /// again, in case a merge has removed it, so that the next call can succeed.
     pub(super) fn spans_shards(&self, boundary: bytes::Bytes) -> WriteError {
-        self.caller().port.look_up(Position::At(boundary.clone()), self.deadline());
+        self.caller().port.look_up(Position::At(boundary.clone()), 0, self.deadline());
         WriteError::SpansShards { boundary }
     }
 }
 
 /// Converts the response to a split or a merge. `guess` is the likely reason to report if there was no response.
 fn decide_ranges(response: Response, guess: &str) -> Result<(), ClusterError> {
-    match response.into_meta().map_err(ClusterError::from) {
+    match response.into_admin_result() {
         Ok(MetaResponse::Ranges(..)) => Ok(()),
         Ok(_) => Err(mismatched_response()),
         Err(ClusterError::Unanswered(why)) => Err(ClusterError::Unanswered(format!("{guess} or {why}"))),

@@ -166,8 +166,6 @@ impl Remote {
 }
 
 impl RequestSink for Remote {
-    const LOOKS_UP: bool = true;
-
     fn routing_table(&self) -> &RoutingTable {
         &self.lanes[0].0.routing_table
     }

@@ -1,7 +1,7 @@
 //! Estimates the size of a range, by asking the leader of each of its shards in turn and adding up their estimates.
 
 use floe_core::error::read_failure;
-use floe_core::op::Response;
+use floe_core::op::{Op, Response};
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_shard::{KeyRange, LeaderRequest, LeaderResponse};
@@ -29,23 +29,18 @@ pub(super) async fn size_of(
     let caller = client.caller();
     let mut sum = RangeSize::default();
     while let Some(range) = left.take() {
-        let position = Position::At(range.start.clone());
         let deadline = caller.deadline();
-        let asked = caller.port.route(&position, deadline, |shard| {
+        let asked = caller.port.route(Position::At(range.start.clone()), deadline, |shard| {
             let shard_end = &shard.range.end;
             let has_more_shards = !shard_end.is_empty() && range.contains(shard_end);
             left = has_more_shards.then(|| KeyRange { start: shard_end.clone(), end: range.end.clone() });
-            caller.port.send_to_leader(
-                shard.route(),
-                LeaderRequest::Size(range.start.to_vec(), range.end.to_vec()),
-                deadline,
-            )
+            Op::Leader(shard.route(), LeaderRequest::Size(range.start.to_vec(), range.end.to_vec()).into())
         });
         let response = match wait_mode {
             WaitMode::Async => asked.await,
             WaitMode::Blocking => block_on(asked, deadline).ok_or(ReadError::TimedOut)?,
         };
-        match response.map_err(read_failure)?.1 {
+        match response.outcome().map_err(read_failure)? {
             Response::Leader(response) if let LeaderResponse::Size { bytes, rows } = *response => {
                 sum = RangeSize { bytes: sum.bytes + bytes, rows: sum.rows + rows }
             }

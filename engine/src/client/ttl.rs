@@ -59,7 +59,9 @@ impl Admin {
 }
 
 fn rules_of(response: Response) -> Result<(Vec<TtlRule>, Vec<TtlRule>), ClusterError> {
-    let MetaResponse::Ttls(all, removed) = response.into_meta()? else { return Err(mismatched_response()) };
+    let MetaResponse::Ttls(all, removed) = response.into_admin_result()? else {
+        return Err(mismatched_response());
+    };
     Ok((
         all.iter().map(|(rule, overdue_ns)| rule.to_ttl_rule(*overdue_ns)).collect(),
         removed.iter().map(|rule| rule.to_ttl_rule(0)).collect(),

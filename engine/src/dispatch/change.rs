@@ -21,11 +21,11 @@ pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: 
     let sent_request = request.clone();
     // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
     let weak = Arc::downgrade(sink);
-    let on_response = Slot::calling(Box::new(move |response| {
+    let on_response = Slot::calling(Box::new(move |response: Response| {
         let sink = weak.upgrade();
-        let response = response.into_meta();
-        match (next(sent_request, &response, sink.as_ref().map(|sink| sink.routing_table())), sink) {
-            (None, _) => slot.answer(response.into()),
+        let result = response.clone().into_meta();
+        match (next(sent_request, &result, sink.as_ref().map(|sink| sink.routing_table())), sink) {
+            (None, _) => slot.answer(response),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
             (Some(_), None) => slot
                 .answer(Response::Rejected(Rejection::Unavailable { reason: "the client is gone".into() })),

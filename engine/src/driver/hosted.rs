@@ -38,7 +38,7 @@ impl Hosted for Worker {
     }
 
     fn blocked_requests(&self) -> usize {
-        self.multi().map_or(0, |multi| multi.blocked_requests())
+        self.multi().map_or(0, |multi| multi.outbox().blocked_requests())
     }
 
     fn statuses_after(&self, last: Option<ShardId>, count: usize) -> Option<Vec<ShardStatus>> {

@@ -214,7 +214,7 @@ fn rejected_write_is_never_applied() {
         ("too many requests", |outcomes| matches!(outcomes, Err(WriteError::Busy(BusyReason::Requests)))),
         ("too many bytes", |outcomes| matches!(outcomes, Err(WriteError::Busy(BusyReason::Transport)))),
         ("timed out", |outcomes| matches!(outcomes, Err(WriteError::TimedOut))),
-        ("unavailable", |outcomes| matches!(outcomes, Err(WriteError::Unavailable(_)))),
+        ("stopped", |outcomes| matches!(outcomes, Err(WriteError::Stopped))),
         ("unknown", |outcomes| matches!(outcomes, Err(WriteError::OutcomeUnknown(_)))),
     ];
     let mut unseen = kinds.to_vec();

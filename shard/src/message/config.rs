@@ -93,7 +93,7 @@ impl Default for BatchLimits {
 }
 
 /// Limits on how long, and in how much memory, session tables keep the results of exactly-once writes. Set them
-/// with [`crate::MultiRaft::limit_sessions`]. Sizes are measured by [`crate::Results::memory_bytes`].
+/// with `Sessions::set_limits`. Sizes are measured by [`crate::Results::memory_bytes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionLimits {

@@ -215,6 +215,9 @@ pub enum ShardResponse {
     },
     /// A leadership transfer or a membership change succeeded.
     Done,
+    /// A transaction's cleanup step has learned nothing about its outcome: `CheckStatus` found a part that is still
+    /// staged, or `Decide` found none.
+    Undecided,
     /// The request is guaranteed to have had no effect.
     Rejected(Rejection),
     /// The command may or may not have been applied, and may still be applied later.

@@ -107,7 +107,7 @@ pub struct Readable {
     pub applied: Index,
 }
 
-/// The supports that a lease rests on. See [`crate::MultiRaft::lease_supports`].
+/// The supports that a lease rests on. See `ReplicaTable::lease_supports`.
 #[non_exhaustive]
 pub struct LeaseSupports<I> {
     /// The term in which the replica leads.

@@ -10,11 +10,13 @@
 //! - `replicas` creates and destroys replicas.
 //! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
 //! - `ownership_entries` applies the entries of merges and recoveries, and `recovery` carries out recovery orders.
-//! - `calls` has the methods that only delegate to one component.
+//! - `leadership`, `orders`, `snapshots`, `status` and `transactions` have the calls that lend the table to one
+//!   component. A call that needs no table is a method of the component itself, such as [`MultiRaft::leadership`].
 
 mod apply;
-mod calls;
 mod growth;
+mod leadership;
+mod orders;
 mod ownership;
 mod ownership_entries;
 mod planted;
@@ -22,6 +24,8 @@ mod receive;
 mod recovery;
 mod repair;
 mod replicas;
+mod snapshots;
+mod status;
 mod steady;
 mod submit;
 mod transactions;
@@ -104,7 +108,7 @@ impl MultiRaft {
     /// Replaces the settings at runtime. It takes O(shards of this core).
     ///
     /// Lease promises that were already given remain binding. Longer promises also need a call to
-    /// [`MultiRaft::allow_promises`].
+    /// `ReplicaTable::allow_promises`.
     ///
     /// # Panics
     /// If the settings are not valid, or if they change `cores` or `snapshot_chunk_bytes`.
@@ -120,6 +124,74 @@ impl MultiRaft {
             self.leadership.advance_heartbeat(now.saturating_add(config.raft.heartbeat_interval_ns));
             self.table.tune(config, limits);
         }
+    }
+
+    // --- components
+
+    /// The replicas of this core.
+    #[inline]
+    pub fn replicas(&self) -> &ReplicaTable {
+        &self.table
+    }
+
+    /// Like [`Self::replicas`], for changes.
+    pub fn replicas_mut(&mut self) -> &mut ReplicaTable {
+        &mut self.table
+    }
+
+    /// The open requests, and the counters of the work done.
+    #[inline]
+    pub fn outbox(&self) -> &TurnOutbox {
+        &self.outbox
+    }
+
+    /// Like [`Self::outbox`], for changes.
+    pub fn outbox_mut(&mut self) -> &mut TurnOutbox {
+        &mut self.outbox
+    }
+
+    /// Elections, support and leadership transfers.
+    #[inline]
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
+    }
+
+    /// Like [`Self::leadership`], for changes.
+    pub fn leadership_mut(&mut self) -> &mut Leadership {
+        &mut self.leadership
+    }
+
+    /// The memory of the session tables.
+    #[inline]
+    pub fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// Like [`Self::sessions`], for changes.
+    pub fn sessions_mut(&mut self) -> &mut Sessions {
+        &mut self.sessions
+    }
+
+    /// The creation and removal of replicas.
+    pub fn placement_mut(&mut self) -> &mut Placement {
+        &mut self.placement
+    }
+
+    /// Prefetches replicas into the CPU cache. Call it before each request of a batch. `shard_at(n)` returns the
+    /// shard of the request `n` positions ahead. It affects only speed.
+    #[inline]
+    pub fn prefetch(&self, is_first: bool, shard_at: impl Fn(usize) -> Option<ShardId>) {
+        self.table.prefetch(is_first, true, shard_at);
+    }
+
+    /// Replaces this core's limits for watches.
+    pub fn limit_watches(&mut self, limits: crate::state::watch::WatchLimits) {
+        self.recorders.limits = limits;
+    }
+
+    /// The size of the change buffers in bytes, and the number of gaps reported to watchers.
+    pub fn watch_stats(&self) -> (u64, u64) {
+        (self.recorders.bytes, self.outbox.gaps)
     }
 
     // --- peers

@@ -40,7 +40,7 @@ pub(crate) use heartbeat::send_raft_message;
 pub(crate) use stall::probe_wal;
 pub(crate) use transfers::{LeaderTransfers, Successor, successors};
 
-use crate::message::ids::{CoreAddr, NodeId};
+use crate::message::ids::{CoreAddr, NodeId, ShardId};
 use crate::replica::table::ReplicaTable;
 use crate::state::peer_cores::{CoreHealth, HealthSampler, Peers};
 use apply_stall::ApplyStalls;
@@ -72,7 +72,7 @@ pub struct Liveness {
 }
 
 /// One core's state for failure detection, elections and leadership transfers.
-pub(crate) struct Leadership {
+pub struct Leadership {
     boot_epoch: u64,
     pub(crate) peers: Peers,
     supports: Supports,
@@ -116,6 +116,17 @@ impl Leadership {
 
     // --- accessors
 
+    /// Transfers each of these shards to the node that the placement driver prefers, provided that writers will not
+    /// have to wait for it.
+    pub fn prefer_leaders(&mut self, preferred: impl Iterator<Item = (ShardId, NodeId)>) {
+        self.transfers.preferred.extend(preferred);
+    }
+
+    /// Whether every leadership transfer has finished or been given up.
+    pub fn has_retired(&self) -> bool {
+        !self.transfers.has_pending()
+    }
+
     pub(crate) fn supports(&self) -> &Supports {
         &self.supports
     }
@@ -124,11 +135,13 @@ impl Leadership {
         self.boot_epoch
     }
 
-    pub(crate) fn leading(&self) -> usize {
+    /// The number of replicas on this core that are leaders.
+    pub fn leading(&self) -> usize {
         self.leading
     }
 
-    pub(crate) fn liveness(&self) -> Liveness {
+    /// Counters of the support protocol, and the lengths of the lists of leaders with pending work.
+    pub fn liveness(&self) -> Liveness {
         let (lapses, epochs) = self.supports.counts();
         let (retrying, settling) = self.lists.lengths();
         Liveness {
@@ -155,7 +168,8 @@ impl Leadership {
         self.is_pass_due = true;
     }
 
-    pub(crate) fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
+    /// The shortest heartbeat round trip to each peer core since the last call.
+    pub fn take_round_trips(&mut self) -> impl Iterator<Item = (NodeId, Nanos)> {
         self.supports.take_round_trips()
     }
 

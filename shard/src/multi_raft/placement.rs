@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 const MEMBERSHIP_QUERIES: u8 = 32;
 
 /// A core's tombstones, and its replicas that may have been removed.
-pub(crate) struct Placement {
+pub struct Placement {
     me: CoreAddr,
     /// For each shard whose replica here was destroyed, the lowest replica id that may still be created.
     tombstones: BTreeMap<ShardId, u64>,
@@ -55,7 +55,9 @@ impl Placement {
         }
     }
 
-    pub(crate) fn forbid(&mut self, shard: ShardId, lowest: u64) {
+    /// Restores a tombstone from before a restart: the shard's replicas with ids below `lowest` were destroyed
+    /// here, and must never be created again.
+    pub fn forbid(&mut self, shard: ShardId, lowest: u64) {
         let known = self.tombstones.entry(shard).or_default();
         *known = lowest.max(*known);
     }

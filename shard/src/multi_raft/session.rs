@@ -25,7 +25,7 @@ const PAUSE_NS: Nanos = 50_000_000;
 
 /// Tracks the non-empty session tables of a core.
 #[derive(Default)]
-pub(crate) struct Sessions {
+pub struct Sessions {
     limits: SessionLimits,
     /// By slot.
     usage: BTreeMap<usize, TableUsage>,
@@ -44,11 +44,13 @@ struct TableUsage {
 }
 
 impl Sessions {
-    pub(crate) fn set_limits(&mut self, limits: SessionLimits) {
+    /// Replaces the session limits. A shard adopts the new size limit with its next [`crate::Expiry`] entry.
+    pub fn set_limits(&mut self, limits: SessionLimits) {
         self.limits = limits;
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    /// The approximate memory use of all session tables on this core.
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 

@@ -81,7 +81,7 @@ pub(crate) enum OnDurable {
 ///
 /// The fields that replication uses come first, so that only [`Replica::HOT_BYTES`] have to be prefetched.
 #[repr(C)]
-pub(crate) struct Replica {
+pub struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) id: ReplicaId,
     pub(crate) lifecycle: Lifecycle,

@@ -8,6 +8,7 @@
 //! Invariant: whatever may give a replica work must also queue it and arm its timer ([`ReplicaTable::touch`]). A turn
 //! of the core steps only the queued replicas, which is why idle replicas cost no CPU time.
 
+mod by_shard;
 mod idle_sweep;
 mod planted;
 mod prefetch;
@@ -39,7 +40,7 @@ const UNCHANGED_PER_CALL: usize = 1024;
 
 /// The replicas of one core, indexed by slot.
 #[derive(Default)]
-pub(crate) struct ReplicaTable {
+pub struct ReplicaTable {
     now: Nanos,
     config: ShardConfig,
     limits: BatchLimits,
@@ -136,11 +137,16 @@ impl ReplicaTable {
         self.promise_allowed_ns
     }
 
-    pub(crate) fn owe_promises(&mut self, ns: Nanos) {
+    /// Declares that, before its restart, this node may have promised leaders not to help elect anyone else for
+    /// `ns`. Replicas that are restored after this call keep that promise, counted from the time of their restore.
+    pub fn owe_promises(&mut self, ns: Nanos) {
         self.promise_owed_ns = ns;
     }
 
-    pub(crate) fn allow_promises(&mut self, ns: Nanos) {
+    /// Declares that the node has durably recorded a promise duration of `ns`, so that its next start will pass it
+    /// to [`Self::owe_promises`]. Until this is called, the core gives no promises and contributes to no
+    /// leader's lease.
+    pub fn allow_promises(&mut self, ns: Nanos) {
         self.promise_allowed_ns = ns;
         for replica in &mut self.replicas {
             replica.raft.allow_promises(ns);
@@ -195,8 +201,8 @@ impl ReplicaTable {
 
     // --- finding replicas
 
-    /// The number of replicas.
-    pub(crate) fn len(&self) -> usize {
+    /// The number of replicas on this core.
+    pub fn len(&self) -> usize {
         self.replicas.len() - self.free.len()
     }
 
@@ -234,7 +240,8 @@ impl ReplicaTable {
         self.slots.range(shards).map(|(_, slot)| (slot, &self[slot]))
     }
 
-    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> {
+    /// The shards that have a replica on this core, in order of id.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.slots.range(..).map(|(shard, _)| shard)
     }
 
@@ -420,8 +427,12 @@ impl ReplicaTable {
         self.changed[slot / 64] |= 1 << (slot % 64);
     }
 
-    /// The shards that were marked as changed since the last call, and the next [`UNCHANGED_PER_CALL`] in rotation.
-    pub(crate) fn take_changed(&mut self) -> Vec<ShardId> {
+    /// Returns the shards whose [summaries](crate::MultiRaft::glance) may have changed since the last call. An
+    /// unchanged replica costs only one bit to check.
+    ///
+    /// A summary can also change without a turn, for example when a compaction changes the size or the leader falls
+    /// silent. Each call therefore adds the next 1,024 replicas in rotation, whether or not they have changed.
+    pub fn take_changed(&mut self) -> Vec<ShardId> {
         for _ in 0..UNCHANGED_PER_CALL.min(self.replicas.len()) {
             self.unchanged_at = (self.unchanged_at + 1) % self.replicas.len();
             self.record_changed(self.unchanged_at);

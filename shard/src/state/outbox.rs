@@ -75,7 +75,7 @@ impl Waiter {
 
 /// The pending output of the next turn ([`Output`]), the open requests, and the jobs in progress.
 #[derive(Default)]
-pub(crate) struct TurnOutbox {
+pub struct TurnOutbox {
     sends: Vec<(CoreAddr, PeerMessage)>,
     answers: Vec<(RequestId, ShardResponse)>,
     jobs: BTreeMap<u64, Waiter>,
@@ -106,6 +106,46 @@ pub(crate) struct TurnOutbox {
 }
 
 impl TurnOutbox {
+    /// The number of requests that have not been answered yet.
+    pub fn open_requests(&self) -> usize {
+        self.callers.open()
+    }
+
+    /// Counters of the work done since the start.
+    pub fn stats(&self) -> Stats {
+        self.stats
+    }
+
+    /// The number of requests that are waiting for a lock or a pause.
+    pub fn blocked_requests(&self) -> usize {
+        self.callers.blocked()
+    }
+
+    /// The number of transaction retries whose first read was served by this core.
+    pub fn transaction_retries(&self) -> u64 {
+        self.contention.retries
+    }
+
+    /// Sets how much disk space a snapshot may take that is made for a follower or received from a leader.
+    pub fn set_disk_room(&mut self, bytes: u64) {
+        self.disk_room = Some(bytes);
+    }
+
+    /// Sets the cluster's identity. No watch is served before this is called.
+    pub fn set_origin(&mut self, origin: u128) {
+        self.origin = origin;
+    }
+
+    /// Sets how many requests may wait for locks and pauses. The initial limit is 0.
+    pub fn limit_blocked(&mut self, requests_max: usize) {
+        self.callers.blocked_max = requests_max;
+    }
+
+    /// The number of reads and validations that found their optimistic lock broken since the last call.
+    pub fn take_conflicts(&mut self) -> u64 {
+        std::mem::take(&mut self.conflicts)
+    }
+
     /// Queues a message, or drops it if there is no route.
     pub(crate) fn send(&mut self, route: Option<CoreAddr>, message: PeerMessage) {
         if let Some(to) = route {

@@ -161,7 +161,7 @@ pub enum Event {
 /// 3. Handle the remaining fields.
 #[derive(Default)]
 pub struct Output {
-    /// Shards that had a turn, so that [`crate::MultiRaft::readable`] may have changed for them.
+    /// Shards that had a turn, so that `ReplicaTable::readable` may have changed for them.
     pub turned: Vec<ShardId>,
     /// Tokens to pass to [`crate::MultiRaft::persisted`] once the turn's records are durable.
     pub persists: Vec<PersistToken>,

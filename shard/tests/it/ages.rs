@@ -25,14 +25,14 @@ fn former_leader_does_not_overstate_age_of_rows_from_snapshot() {
     // The snapshot has to cover the whole log, because applying any later entry would reset the age as well.
     let is_covered = |cluster: &Cluster| {
         let node = &cluster.nodes[leader];
-        node.disk[&S1].flushed.index == node.multi.raft(S1).unwrap().commit()
+        node.disk[&S1].flushed.index == node.multi.replicas().raft(S1).unwrap().commit()
     };
     while !is_covered(&cluster) {
         fill(&mut cluster, leader, 1);
         cluster.run(20);
     }
     cluster.isolated.clear();
-    cluster.run_until("an install", |cluster| cluster.nodes[former].multi.stats().installs == 1);
+    cluster.run_until("an install", |cluster| cluster.nodes[former].multi.outbox().stats().installs == 1);
     cluster.run(100);
 
     // A read with a ticket makes the new leader begin its history before it has applied an entry of its own.

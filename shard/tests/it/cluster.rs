@@ -126,13 +126,13 @@ impl Cluster {
     }
 
     pub fn leads(&self, node: usize, shard: ShardId) -> bool {
-        self.nodes[node].multi.raft(shard).is_some_and(|raft| raft.is_leader())
+        self.nodes[node].multi.replicas().raft(shard).is_some_and(|raft| raft.is_leader())
     }
 
     pub fn connect(&mut self, node: usize) {
         for peer in (0..self.nodes.len()).filter(|&peer| peer != node) {
             let multi = &mut self.nodes[node].multi;
-            multi.allow_promises(self.config.raft.election_timeout_min_ns);
+            multi.replicas_mut().allow_promises(self.config.raft.election_timeout_min_ns);
             multi.peer_up(self.now, addr(peer), 1);
         }
     }
@@ -260,9 +260,9 @@ impl Cluster {
     /// Like [`Self::restart`], but with the given boot epoch.
     pub fn restart_with_boot_epoch(&mut self, boot_epoch: u64, node: usize, rehome: bool) {
         let before = std::mem::replace(&mut self.nodes[node], Node::new(node, &self.config, boot_epoch));
-        self.nodes[node].multi.owe_promises(self.config.raft.election_timeout_min_ns);
+        self.nodes[node].multi.replicas_mut().owe_promises(self.config.raft.election_timeout_min_ns);
         for (shard, lowest) in before.tombstones {
-            self.nodes[node].multi.forbid(shard, lowest);
+            self.nodes[node].multi.placement_mut().forbid(shard, lowest);
             self.nodes[node].tombstones.insert(shard, lowest);
         }
         for (_, mut state) in before.disk {
@@ -286,7 +286,8 @@ impl Cluster {
     }
 
     pub fn assert_equal_states(&self, shard: ShardId) {
-        let hashes: Vec<_> = self.nodes.iter().map(|node| node.multi.state_hash(shard).unwrap()).collect();
+        let hashes: Vec<_> =
+            self.nodes.iter().map(|node| node.multi.replicas().state_hash(shard).unwrap()).collect();
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     }
 }

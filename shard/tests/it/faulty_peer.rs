@@ -98,7 +98,7 @@ fn message_in_name_of_another_nodes_replica_is_rejected() {
             out.sends.values().all(|batch| batch.messages.is_empty()),
             "the invalid message got a response"
         );
-        assert_eq!(cluster.nodes[victim].multi.stats().messages_refused, count);
+        assert_eq!(cluster.nodes[victim].multi.outbox().stats().messages_refused, count);
     }
     assert_eq!(
         cluster.nodes[victim].multi.status(S1).unwrap(),
@@ -129,7 +129,7 @@ fn append_contradicting_committed_log_is_rejected_and_reported() {
     let out = deliver(&mut cluster, victim, faulty, message);
     let why = Fault::Nonsense(Nonsense::ContradictsCommitted(mark));
     assert_eq!(out.refused, [RejectedMessage { peer: addr(faulty), shard: S1, from, why }]);
-    assert_eq!(cluster.nodes[victim].multi.stats().messages_refused, 1);
+    assert_eq!(cluster.nodes[victim].multi.outbox().stats().messages_refused, 1);
     assert_eq!(
         cluster.nodes[victim].multi.status(S1).unwrap(),
         before,
@@ -138,6 +138,7 @@ fn append_contradicting_committed_log_is_rejected_and_reported() {
     fill(&mut cluster, leader, 20);
     cluster.run(200);
     cluster.assert_equal_states(S1);
-    let refused: Vec<_> = cluster.nodes.iter().map(|node| node.multi.stats().messages_refused).collect();
+    let refused: Vec<_> =
+        cluster.nodes.iter().map(|node| node.multi.outbox().stats().messages_refused).collect();
     assert_eq!(refused.iter().sum::<u64>(), 1, "messages of healthy peers were rejected: {refused:?}");
 }

@@ -45,7 +45,7 @@ impl Leader {
         }
         multi.peer_up(0, addr(1), 1);
         let mut leader = Self { multi, descriptors, last_prev: BTreeMap::new(), now: 0 };
-        while leader.multi.leaders() < shards {
+        while leader.multi.leadership().leading() < shards {
             leader.now += 10 * MS;
             leader.multi.tick(leader.now);
             leader.turns();
@@ -232,7 +232,7 @@ fn follower_snapshot_is_not_started_without_disk_space() {
     for (room, fits) in [(SHARD_BYTES - 1, false), (SHARD_BYTES, true)] {
         let mut leader = Leader::new(1);
         leader.truncate_log(0);
-        leader.multi.set_disk_room(room);
+        leader.multi.outbox_mut().set_disk_room(room);
         let out = leader.learner_rejects(0);
         assert_eq!(out.snapshot_saves.len(), usize::from(fits));
         let is_reported =

@@ -11,7 +11,7 @@ fn shard_pinning_wal_copies_small_log_forward_and_snapshots_large_log() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
-    let wanted = cluster.nodes[leader].multi.raft(S1).unwrap().last_mark();
+    let wanted = cluster.nodes[leader].multi.replicas().raft(S1).unwrap().last_mark();
     cluster.nodes[leader].disk.get_mut(&S1).unwrap().entries.clear();
     cluster.nodes[leader].multi.free_bases(&[S1]);
     cluster.run(20);

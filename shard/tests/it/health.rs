@@ -14,11 +14,11 @@ fn start(nodes: usize, shards: u32) -> Cluster {
 }
 
 fn led(cluster: &Cluster) -> Vec<usize> {
-    cluster.nodes.iter().map(|node| node.multi.leaders()).collect()
+    cluster.nodes.iter().map(|node| node.multi.leadership().leading()).collect()
 }
 
 fn elections(cluster: &Cluster) -> u64 {
-    cluster.nodes.iter().map(|node| node.multi.stats().elections).sum()
+    cluster.nodes.iter().map(|node| node.multi.outbox().stats().elections).sum()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn full_core_gives_up_leaderships_until_it_has_room() {
         // A core avoids leading for ten seconds after its shortage.
         cluster.run(12_000);
         let leader = cluster.await_leader(S1);
-        cluster.nodes[leader].multi.prefer_leaders([(S1, NodeId(1))].into_iter());
+        cluster.nodes[leader].multi.leadership_mut().prefer_leaders([(S1, NodeId(1))].into_iter());
         cluster.run(100);
         assert!(cluster.leads(0, S1), "{reason:?}: a core with room should lead again");
     }
@@ -100,7 +100,13 @@ fn leader_being_moved_transfers_to_healthy_node_instead_of_full_one() {
         cluster.run(3_000);
         cluster.put(0, S1, b"k", b"");
         cluster.run(10);
-        let epoch = cluster.nodes[0].multi.descriptor(S1).expect("the node is the leader").epoch.membership;
+        let epoch = cluster.nodes[0]
+            .multi
+            .replicas()
+            .descriptor(S1)
+            .expect("the node is the leader")
+            .epoch
+            .membership;
         let order = Move { shard: S1, epoch, from: Some(NodeId(1)), to: None, is_given_up: false };
         cluster.nodes[0].multi.order_move(cluster.now, order);
         cluster.run_until("another leads", |cluster| cluster.leader_of(S1).is_some_and(|node| node != 0));

@@ -89,7 +89,8 @@ fn elections_that_are_due_at_once_are_spread_over_turns() {
     let shards = shards(&cluster);
     let orphans: Vec<_> = shards.into_iter().filter(|shard| cluster.leader_of(*shard) == Some(0)).collect();
     cluster.isolated.insert(0);
-    let campaigns = |cluster: &Cluster| [1, 2].map(|node| cluster.nodes[node].multi.stats().campaigns);
+    let campaigns =
+        |cluster: &Cluster| [1, 2].map(|node| cluster.nodes[node].multi.outbox().stats().campaigns);
     let mut most = 0;
     let mut before = campaigns(&cluster);
     for _ in 0..3 * ELECTION_TIMEOUT_MS / TURN_MS {
@@ -116,8 +117,9 @@ fn groups_of_a_stalled_node_are_idle_again_within_three_election_timeouts() {
     const STALL_MS: u64 = 170;
     let mut cluster = idle_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
-    let campaigns =
-        |cluster: &Cluster| cluster.nodes.iter().map(|node| node.multi.stats().campaigns).sum::<u64>();
+    let campaigns = |cluster: &Cluster| {
+        cluster.nodes.iter().map(|node| node.multi.outbox().stats().campaigns).sum::<u64>()
+    };
     let elections_before = elections(&cluster);
     for node in cluster.nodes.iter_mut() {
         node.messages_per_turn = 0;
@@ -149,17 +151,18 @@ fn shards_starting_together_on_slow_cores_elect_once_each() {
     let mut cluster = Cluster::new(ShardConfig::default(), SHARDS);
     cluster.replica_turn = 200_000;
     let max = cluster.config.campaigns_per_turn_max as u64;
-    let campaigns = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.nodes[node].multi.stats().campaigns);
+    let campaigns =
+        |cluster: &Cluster| [0, 1, 2].map(|node| cluster.nodes[node].multi.outbox().stats().campaigns);
     let mut before = campaigns(&cluster);
     cluster.run_until("led", |cluster| {
         let now = campaigns(cluster);
         let most = now.iter().zip(before).map(|(now, before)| now - before).max().unwrap_or(0);
         assert!(most <= max, "{most} campaigns begun in one turn, at most {max}");
         before = now;
-        cluster.nodes.iter().map(|node| node.multi.leaders()).sum::<usize>() == SHARDS as usize
+        cluster.nodes.iter().map(|node| node.multi.leadership().leading()).sum::<usize>() == SHARDS as usize
     });
     cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
-    let elections: u64 = cluster.nodes.iter().map(|node| node.multi.stats().elections).sum();
+    let elections: u64 = cluster.nodes.iter().map(|node| node.multi.outbox().stats().elections).sum();
     assert!(elections <= u64::from(SHARDS) + 5, "{elections} elections for {SHARDS} shards");
 }
 
@@ -177,7 +180,7 @@ fn head_start_does_not_depose_earlier_candidate() {
 }
 
 fn elections(cluster: &Cluster) -> u64 {
-    cluster.nodes.iter().map(|node| node.multi.stats().elections).sum()
+    cluster.nodes.iter().map(|node| node.multi.outbox().stats().elections).sum()
 }
 
 /// A core that was stalled must not treat its peers as silent, because their heartbeats may be waiting in its sockets.
@@ -270,9 +273,9 @@ fn restart_after_transferring_leaderships_causes_no_election() {
     const SHARDS: u32 = 6_000;
     let mut cluster = idle_cluster(SHARDS);
     cluster.nodes[0].multi.retire(cluster.now);
-    cluster.run_until("retired", |cluster| cluster.nodes[0].multi.has_retired());
+    cluster.run_until("retired", |cluster| cluster.nodes[0].multi.leadership().has_retired());
     cluster.run_until("idle", |cluster| idle_replicas(cluster) == 3 * SHARDS as usize);
-    let before = elections(&cluster) - cluster.nodes[0].multi.stats().elections;
+    let before = elections(&cluster) - cluster.nodes[0].multi.outbox().stats().elections;
     cluster.replica_turn = 40_000;
     cluster.isolated.insert(0);
     cluster.restart(0, false);
@@ -380,7 +383,7 @@ fn deposed_idle_leader_serves_no_read() {
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"new");
     assert!(
-        cluster.nodes[old].multi.raft(S1).unwrap().is_leader(),
+        cluster.nodes[old].multi.replicas().raft(S1).unwrap().is_leader(),
         "the old leader should not know that it was deposed"
     );
     let id = cluster.submit(old, crate::cluster::get(S1, b"a", Consistency::Linearizable));

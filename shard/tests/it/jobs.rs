@@ -108,7 +108,7 @@ impl Node {
             flushed: Vec::new(),
             now: 0,
         };
-        while node.multi.leaders() < 2 {
+        while node.multi.leadership().leading() < 2 {
             node.now += 10 * MS;
             node.multi.tick(node.now);
             node.turns();
@@ -178,7 +178,7 @@ fn command_waiting_for_disk_blocks_only_its_shard_and_keeps_order() {
     node.run_job(0);
     let (_, ShardResponse::Value(Some(value))) = node.answers.remove(0) else { panic!() };
     assert_eq!(value.value, "two");
-    assert_eq!(node.multi.open_requests(), 0);
+    assert_eq!(node.multi.outbox().open_requests(), 0);
 }
 
 #[test]
@@ -238,10 +238,10 @@ fn flush_largest_flushes_largest_machine_and_releases_its_memory() {
     node.multi.flush_largest();
     node.turns();
     let [(shard, replica, generation)] = node.saves[..] else { panic!("{:?}", node.saves) };
-    assert_eq!((shard, node.multi.pressure()), (node.shards[0], Pressure::Full));
+    assert_eq!((shard, node.multi.replicas().pressure()), (node.shards[0], Pressure::Full));
     node.multi.snapshot_saved(shard, replica, generation, Ok(24));
     // The memory must be freed without another command, because none is accepted while memory is full.
-    assert_eq!(node.multi.pressure(), Pressure::None);
+    assert_eq!(node.multi.replicas().pressure(), Pressure::None);
     node.turns();
     assert_eq!(node.flushed, [shard]);
 }

@@ -9,7 +9,7 @@ use floe_raft::{FeedState, Index, Raft};
 use floe_shard::*;
 
 fn raft(cluster: &Cluster, node: usize) -> &Raft {
-    cluster.nodes[node].multi.raft(S1).expect("every node has the shard")
+    cluster.nodes[node].multi.replicas().raft(S1).expect("every node has the shard")
 }
 
 fn flushed(cluster: &Cluster, node: usize) -> Index {
@@ -38,7 +38,7 @@ fn assert_catches_up_by_log(cluster: &mut Cluster, behind: usize, leader: usize)
         assert!(peers.iter().all(|peer| peer.state != FeedState::Snapshot), "a snapshot is due: {peers:?}");
         raft(cluster, behind).applied_index() >= last
     });
-    assert_eq!(cluster.nodes[behind].multi.stats().installs, 0);
+    assert_eq!(cluster.nodes[behind].multi.outbox().stats().installs, 0);
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn follower_lagging_in_many_shards_gets_snapshots_without_timeouts() {
     cluster.run(100);
     cluster.isolated.clear();
     let applied = |cluster: &Cluster, node: usize, shard| {
-        cluster.nodes[node].multi.raft(shard).expect("every node has every shard").applied_index()
+        cluster.nodes[node].multi.replicas().raft(shard).expect("every node has every shard").applied_index()
     };
     let mut waited_ms = 0;
     cluster.run_until("it has caught up", |cluster| {
         waited_ms += 1;
         shards.iter().all(|(shard, _)| applied(cluster, 2, *shard) >= applied(cluster, 0, *shard))
     });
-    assert_eq!(cluster.nodes[2].multi.stats().installs, 12);
+    assert_eq!(cluster.nodes[2].multi.outbox().stats().installs, 12);
     assert!(waited_ms < timeout_ms, "12 snapshots of 20 KiB took {waited_ms} ms");
 }

@@ -79,7 +79,7 @@ fn log_kept_for_silent_node_is_dropped_before_writes_are_rejected() {
     for shard in shards {
         cluster.assert_equal_states(shard);
     }
-    let installs = cluster.nodes[2].multi.stats().installs;
+    let installs = cluster.nodes[2].multi.outbox().stats().installs;
     assert!(installs > 0, "the silent node should have needed snapshots");
 }
 
@@ -216,5 +216,5 @@ fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
     );
     let first = &cluster.nodes[leader].answers[&requests[0]];
     assert_matches!(first, ShardResponse::Written { .. });
-    assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "the transfer was restarted");
+    assert_eq!(cluster.nodes[behind].multi.outbox().stats().installs, 1, "the transfer was restarted");
 }

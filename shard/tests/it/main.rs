@@ -110,7 +110,7 @@ fn first_leader_is_first_replica_of_descriptor() {
         let leader = cluster.leader_of(descriptor.shard).expect("elected before any timeout");
         assert_eq!(cluster.nodes[leader].addr.node, descriptor.replicas[0].node, "{}", descriptor.shard);
     }
-    assert!(cluster.nodes.iter().all(|node| node.multi.leaders() == 4));
+    assert!(cluster.nodes.iter().all(|node| node.multi.leadership().leading() == 4));
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn conditional_write_retried_after_leader_crash_is_applied_once() {
     let mut batch = WriteBatch::new();
     batch.if_absent("lock").put("lock", "mine");
     let claim = Request::Write { shard: S1, command: encode(&batch, 1).unwrap() };
-    let commit = |cluster: &Cluster| cluster.nodes[old].multi.raft(S1).unwrap().commit();
+    let commit = |cluster: &Cluster| cluster.nodes[old].multi.replicas().raft(S1).unwrap().commit();
     let before = commit(&cluster);
     cluster.submit(old, claim.clone());
     cluster.run_until("a commit", |cluster| commit(cluster) > before);
@@ -337,11 +337,11 @@ fn reads_without_leases_see_earlier_writes_and_share_one_round() {
         let answer = cluster.get(leader, S1, b"a");
         assert_eq!(value_of(&answer), Some(&[round][..]));
     }
-    let stats = cluster.nodes[leader].multi.stats();
+    let stats = cluster.nodes[leader].multi.outbox().stats();
     let ids: Vec<_> =
         (0..50).map(|_| cluster.submit(leader, get(S1, b"a", Consistency::Linearizable))).collect();
     cluster.run_until("reads", |cluster| ids.iter().all(|id| cluster.nodes[leader].answers.contains_key(id)));
-    let after = cluster.nodes[leader].multi.stats();
+    let after = cluster.nodes[leader].multi.outbox().stats();
     assert_eq!(
         (after.reads - stats.reads, after.read_rounds - stats.read_rounds),
         (50, 1),
@@ -384,10 +384,10 @@ fn follower_behind_truncated_log_catches_up_from_snapshot() {
     let behind = others(leader)[0];
     cluster.isolated.insert(behind);
     fill(&mut cluster, leader, 400);
-    assert!(cluster.nodes[leader].multi.raft(S1).unwrap().first_index() > 100);
+    assert!(cluster.nodes[leader].multi.replicas().raft(S1).unwrap().first_index() > 100);
     cluster.isolated.clear();
     let leader = cluster.await_leader(S1);
-    cluster.run_until("the snapshot", |cluster| cluster.nodes[behind].multi.stats().installs == 1);
+    cluster.run_until("the snapshot", |cluster| cluster.nodes[behind].multi.outbox().stats().installs == 1);
     cluster.put(leader, S1, b"b", b"2");
     cluster.run(200);
     cluster.assert_equal_states(S1);
@@ -416,16 +416,16 @@ fn log_of_less_than_half_the_state_is_kept_for_a_slow_follower() {
     cluster.isolated.insert(behind);
     // This is twice `log_bytes_max`, and a snapshot is saved in the meantime.
     fill(&mut cluster, leader, 256);
-    let raft = cluster.nodes[leader].multi.raft(S1).unwrap();
+    let raft = cluster.nodes[leader].multi.replicas().raft(S1).unwrap();
     assert!(raft.log_bytes() > 256 << 10 && raft.first_index() > 1, "{} bytes of log", raft.log_bytes());
     cluster.isolated.clear();
     cluster.await_leader(S1);
     cluster.run(2000);
     cluster.assert_equal_states(S1);
-    assert_eq!(cluster.nodes[behind].multi.stats().installs, 0);
+    assert_eq!(cluster.nodes[behind].multi.outbox().stats().installs, 0);
     // The follower has caught up, so the extra entries are dropped.
     let leader = cluster.await_leader(S1);
-    assert!(cluster.nodes[leader].multi.raft(S1).unwrap().log_bytes() < 256 << 10);
+    assert!(cluster.nodes[leader].multi.replicas().raft(S1).unwrap().log_bytes() < 256 << 10);
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn proposal_beyond_installed_snapshot_of_later_term_is_answered_overwritten() {
     cluster.put(new, S1, b"large", &vec![1; 512 << 10]);
     cluster.run(500);
     cluster.isolated.clear();
-    cluster.run_until("the snapshot", |cluster| cluster.nodes[old].multi.stats().installs == 1);
+    cluster.run_until("the snapshot", |cluster| cluster.nodes[old].multi.outbox().stats().installs == 1);
     cluster.run(200);
     assert_eq!(
         cluster.nodes[old].answers.get(&lost[9]),
@@ -480,7 +480,7 @@ fn follower_rejects_corrupt_snapshot_and_installs_the_next() {
         *snapshot = rot(snapshot);
     }
     cluster.isolated.clear();
-    let stats = |cluster: &Cluster| cluster.nodes[behind].multi.stats();
+    let stats = |cluster: &Cluster| cluster.nodes[behind].multi.outbox().stats();
     cluster.run_until("a refusal", |cluster| stats(cluster).bad_snapshots > 0);
     assert_eq!(stats(&cluster).installs, 0);
     fill(&mut cluster, leader, 200);
@@ -535,7 +535,7 @@ fn abandoned_request_takes_effect_but_gets_no_answer() {
     cluster.nodes[leader].multi.abandon(read);
     cluster.run(200);
     assert!(cluster.nodes[leader].answers.is_empty());
-    assert_eq!(cluster.nodes[leader].multi.open_requests(), 0);
+    assert_eq!(cluster.nodes[leader].multi.outbox().open_requests(), 0);
     let value = cluster.get(leader, S1, b"a");
     assert_eq!(value_of(&value), Some(&b"1"[..]), "the abandoned write should still be applied");
 }

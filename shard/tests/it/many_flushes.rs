@@ -87,7 +87,7 @@ impl Core {
             );
         }
         let mut core = Self { multi, shards, size_queries, flushed: Vec::new(), now: 0 };
-        while core.multi.leaders() < SHARDS {
+        while core.multi.leadership().leading() < SHARDS {
             core.tick();
         }
         core
@@ -166,7 +166,8 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
         assert!(core.multi.log_bytes() < BUDGET / 2, "{} bytes", core.multi.log_bytes());
     }
     assert_eq!(core.flushed, [0; 0]);
-    let has_dropped = |shard: &ShardId| core.multi.raft(*shard).is_some_and(|raft| raft.log_bytes() < 20_000);
+    let has_dropped =
+        |shard: &ShardId| core.multi.replicas().raft(*shard).is_some_and(|raft| raft.log_bytes() < 20_000);
     let dropped = Vec::from_iter(core.shards.iter().copied().filter(has_dropped));
     assert!(dropped.len() > SHARDS * 3 / 4, "{} shards have dropped entries", dropped.len());
     core.multi.free_bases(&dropped);

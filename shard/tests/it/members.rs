@@ -40,18 +40,18 @@ pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> ShardResponse 
 }
 
 pub fn descriptor(cluster: &Cluster, node: usize) -> &Descriptor {
-    cluster.nodes[node].multi.descriptor(S1).expect("a replica is there")
+    cluster.nodes[node].multi.replicas().descriptor(S1).expect("a replica is there")
 }
 
 pub fn has_replica(cluster: &Cluster, node: usize) -> bool {
-    cluster.nodes[node].multi.descriptor(S1).is_some()
+    cluster.nodes[node].multi.replicas().descriptor(S1).is_some()
 }
 
 /// Runs until the replica on `node` has the same state as the leader.
 fn await_caught_up(cluster: &mut Cluster, node: usize) {
     let leader = cluster.await_leader(S1);
     cluster.run_until("it catches up", |cluster| {
-        let state = |node: usize| cluster.nodes[node].multi.state_hash(S1);
+        let state = |node: usize| cluster.nodes[node].multi.replicas().state_hash(S1);
         state(node).is_some() && state(node) == state(leader)
     });
 }
@@ -72,7 +72,7 @@ fn learner_gets_snapshot_and_is_promoted() {
     let id = add_spare(&mut cluster);
     assert_eq!(id.get(), 4, "the next id of the descriptor");
     cluster.run(50);
-    assert!(cluster.nodes[SPARE].multi.stats().installs == 1, "its first state is a snapshot");
+    assert!(cluster.nodes[SPARE].multi.outbox().stats().installs == 1, "its first state is a snapshot");
     let stale = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
     assert!(value_of(&stale).is_some());
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), ShardResponse::Done);
@@ -224,10 +224,10 @@ fn replica_that_missed_its_removal_learns_of_it_when_campaigning() {
     assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), ShardResponse::Done);
     cluster.run(3000);
     assert!(has_replica(&cluster, removed), "the partitioned replica cannot know of its removal");
-    let term = cluster.nodes[leader].multi.raft(S1).expect("the node is the leader").term();
+    let term = cluster.nodes[leader].multi.replicas().raft(S1).expect("the node is the leader").term();
     cluster.isolated.clear();
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, removed));
-    let raft = cluster.nodes[leader].multi.raft(S1).expect("the node is the leader");
+    let raft = cluster.nodes[leader].multi.replicas().raft(S1).expect("the node is the leader");
     assert!(raft.is_leader() && raft.term() == term, "the removed replica caused an election");
 }
 
@@ -257,7 +257,7 @@ fn removed_replica_with_uncommitted_membership_learns_of_its_removal() {
     assert_eq!(change(&mut cluster, &[seat(third, Seat::Vacant)]), ShardResponse::Done);
     // Wait until the leader has stopped repeating its removal notices.
     cluster.run(5000);
-    let voters = cluster.nodes[old].multi.raft(S1).unwrap().membership().voters.clone();
+    let voters = cluster.nodes[old].multi.replicas().raft(S1).unwrap().membership().voters.clone();
     assert!(!has_replica(&cluster, third) && voters.len() == 2, "{voters:?}");
     cluster.isolated.clear();
     cluster.run(3000);
@@ -310,7 +310,7 @@ fn learner_that_missed_its_removal_is_replaced_by_new_replica_on_its_node() {
     assert!(has_replica(&cluster, SPARE), "the leader should have stopped its removal notices");
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), ShardResponse::Done);
     cluster.run_until("the new replica is created", |cluster| {
-        let here = cluster.nodes[SPARE].multi.raft(S1).map(|raft| raft.id());
+        let here = cluster.nodes[SPARE].multi.replicas().raft(S1).map(|raft| raft.id());
         here.is_some_and(|here| here > first)
     });
     await_caught_up(&mut cluster, SPARE);

@@ -10,7 +10,7 @@ use floe_shard::{LeaderRequest, *};
 const S2: ShardId = ShardId(2);
 
 fn descriptor(cluster: &Cluster, shard: ShardId) -> Descriptor {
-    cluster.nodes[0].multi.descriptor(shard).expect("the shard is there").clone()
+    cluster.nodes[0].multi.replicas().descriptor(shard).expect("the shard is there").clone()
 }
 
 fn request_merge(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), ShardResponse> {
@@ -63,6 +63,7 @@ fn frozen_shard_is_sent_once_despite_repeated_freeze_requests() {
     for id in (0..100).map(RequestId) {
         if cluster.nodes[leader]
             .multi
+            .replicas()
             .descriptor(S2)
             .is_some_and(|current| current.epoch.range > route.range_epoch)
         {
@@ -110,7 +111,7 @@ fn version_after_recovered_freeze(version_floor: Option<u64>) -> u64 {
     cluster.run(20);
 
     let multi = &mut cluster.nodes[survivor].multi;
-    let raft = multi.raft(S2).expect("the shard is there");
+    let raft = multi.replicas().raft(S2).expect("the shard is there");
     let last = raft.last_mark();
     assert_eq!(last.index, raft.commit() + 1, "the `Freeze` is uncommitted");
     let order = ForcedQuorum {
@@ -134,7 +135,11 @@ fn version_after_recovered_freeze(version_floor: Option<u64>) -> u64 {
         .submit_to_leader(cluster.now, RequestId(2), route, absorb)
         .expect("the node is the leader");
     cluster.run_until("the merge", |cluster| {
-        cluster.nodes[leader].multi.descriptor(S1).is_some_and(|merged| merged.range == KeyRange::all())
+        cluster.nodes[leader]
+            .multi
+            .replicas()
+            .descriptor(S1)
+            .is_some_and(|merged| merged.range == KeyRange::all())
     });
     cluster.nodes[leader].multi.version(S1).expect("the shard is there")
 }

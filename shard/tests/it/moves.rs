@@ -68,7 +68,7 @@ fn first_shard_defers_membership_changes_until_meta_shard_is_alive() {
     let id = cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
     cluster.run(500);
     assert!((0..3).all(|node| cluster.nodes[node].multi.meta_founders().is_some()));
-    cluster.nodes[leader].multi.note_meta_alive();
+    cluster.nodes[leader].multi.placement_mut().record_meta_alive();
     cluster.run(500);
     assert_eq!(cluster.nodes[leader].answers[&id], ShardResponse::Done);
     cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);

@@ -37,7 +37,7 @@ fn split_and_its_cancellation_are_decided_by_log_order() {
 fn take_changed_returns_changed_replicas_and_a_bounded_number_of_others() {
     let [few, many] = [1500, 6000].map(|shards| {
         let mut cluster = idle_cluster(shards);
-        assert_eq!(cluster.nodes[0].multi.take_changed().len(), shards as usize);
+        assert_eq!(cluster.nodes[0].multi.replicas_mut().take_changed().len(), shards as usize);
         let mut seen = std::collections::BTreeSet::new();
         let mut most = 0;
         for round in 0..6 {
@@ -46,7 +46,7 @@ fn take_changed_returns_changed_replicas_and_a_bounded_number_of_others() {
             let leader = cluster.await_leader(written);
             cluster.put(leader, written, &key, b"v");
             cluster.run(5);
-            let taken = cluster.nodes[0].multi.take_changed();
+            let taken = cluster.nodes[0].multi.replicas_mut().take_changed();
             assert!(taken.contains(&written), "{written}");
             most = most.max(taken.len());
             seen.extend(taken);

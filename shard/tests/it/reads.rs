@@ -17,7 +17,7 @@ fn follower_and_learner_reads_see_all_acknowledged_writes() {
     let learner = MemberChange { node: cluster.nodes[3].addr.node, to: Seat::Learner };
     let change = Request::ChangeMembers { shard: S1, changes: vec![learner], force: false };
     assert_eq!(cluster.request(leader, change), ShardResponse::Done);
-    cluster.run_until("a learner", |cluster| cluster.nodes[3].multi.raft(S1).is_some());
+    cluster.run_until("a learner", |cluster| cluster.nodes[3].multi.replicas().raft(S1).is_some());
     cluster.run(100);
     let others = [others(leader)[0], others(leader)[1], 3];
     for round in 0..20_u8 {
@@ -39,12 +39,12 @@ fn follower_reads_of_one_turn_share_one_read_index_request() {
     let follower = others(leader)[0];
     let node = &mut cluster.nodes[follower];
     node.messages_per_turn = 0;
-    let before = node.multi.stats();
+    let before = node.multi.outbox().stats();
     let ids: Vec<_> = (0..50).map(|_| cluster.submit(follower, get(S1, b"a", LOCAL))).collect();
     let done = |cluster: &Cluster| ids.iter().all(|id| cluster.nodes[follower].answers.contains_key(id));
     cluster.run_until("reads", done);
     let node = &cluster.nodes[follower];
-    let after = cluster.nodes[follower].multi.stats();
+    let after = cluster.nodes[follower].multi.outbox().stats();
     assert_eq!((after.reads - before.reads, after.read_rounds - before.read_rounds), (50, 1));
     assert_eq!(node.messages_per_turn, 1, "all reads should share one ReadIndex request");
 }
@@ -175,7 +175,7 @@ fn fresh_replica_serves_stale_read_immediately_without_read_index() {
                 "node {node}"
             );
         }
-        assert_eq!(cluster.nodes[node].multi.stats().read_rounds, 0);
+        assert_eq!(cluster.nodes[node].multi.outbox().stats().read_rounds, 0);
     }
 }
 
@@ -209,13 +209,13 @@ fn follower_read_is_never_ahead_of_leaders_applied_state() {
     let follower = others(leader)[0];
     cluster.slow_disks.insert(leader, 60 * MS);
     let put = cluster.submit(leader, write(S1, b"a", b"new"));
-    let commit = cluster.nodes[leader].multi.raft(S1).unwrap().last_mark().index;
+    let commit = cluster.nodes[leader].multi.replicas().raft(S1).unwrap().last_mark().index;
     let began = cluster.now;
     let mut was_ahead = false;
     while !cluster.nodes[leader].answers.contains_key(&put) {
         assert!(cluster.now - began < 200 * MS, "{:?}", cluster.nodes[leader].multi.status(S1));
         let answer = cluster.request(follower, get(S1, b"a", stale(100)));
-        let raft = cluster.nodes[leader].multi.raft(S1).unwrap();
+        let raft = cluster.nodes[leader].multi.replicas().raft(S1).unwrap();
         was_ahead |= raft.commit() == commit && raft.status().applied < commit;
         let is_applied = raft.status().applied == commit;
         assert!(is_applied || value_of(&answer) == Some(&b"old"[..]), "the follower is ahead of the leader");

@@ -29,7 +29,7 @@ fn run(cluster: &mut Cluster, ms: u64) {
 fn assert_repaired(cluster: &mut Cluster, node: usize) {
     run(cluster, 3000);
     let multi = &cluster.nodes[node].multi;
-    assert_eq!((multi.status(S1).unwrap().fault, multi.stats().installs), (None, 1));
+    assert_eq!((multi.status(S1).unwrap().fault, multi.outbox().stats().installs), (None, 1));
     cluster.assert_equal_states(S1);
 }
 
@@ -58,6 +58,7 @@ fn corrupt_follower_counts_toward_quorum_and_keeps_term_vote_and_log() {
     let kept = |cluster: &Cluster| {
         cluster.nodes[corrupted]
             .multi
+            .replicas()
             .raft(S1)
             .map(|raft| (raft.id(), raft.durable_ballot(), raft.last_mark()))
     };
@@ -92,8 +93,9 @@ fn leader_with_corrupt_snapshot_saves_a_new_one() {
         *snapshot = bytes.into();
     }
     cluster.isolated.clear();
-    cluster.run_until("it has caught up", |cluster| cluster.nodes[laggard].multi.stats().installs > 0);
-    assert!(cluster.nodes[laggard].multi.stats().bad_snapshots > 0);
+    cluster
+        .run_until("it has caught up", |cluster| cluster.nodes[laggard].multi.outbox().stats().installs > 0);
+    assert!(cluster.nodes[laggard].multi.outbox().stats().bad_snapshots > 0);
 }
 
 #[test]

@@ -59,12 +59,12 @@ fn limit(cluster: &mut Cluster, change: impl FnOnce(&mut SessionLimits)) {
     limits.expire_after_ns = EXPIRE_AFTER_MS * MS;
     change(&mut limits);
     for node in cluster.nodes.iter_mut() {
-        node.multi.limit_sessions(limits);
+        node.multi.sessions_mut().set_limits(limits);
     }
 }
 
 fn session_bytes(cluster: &Cluster) -> Vec<usize> {
-    cluster.nodes.iter().map(|node| node.multi.session_bytes()).collect()
+    cluster.nodes.iter().map(|node| node.multi.sessions().bytes()).collect()
 }
 
 fn snapshot_versions(cluster: &Cluster) -> Vec<u8> {
@@ -180,10 +180,10 @@ fn full_session_table_rejects_identically_on_all_replicas_until_expiry() {
     let done = answers.iter().take_while(|answer| is_done(answer)).count();
     assert!((100..500).contains(&done) && answers[done..].iter().all(|answer| *answer == BUSY), "{done}");
     let leader = cluster.await_leader(S1);
-    let proposals = cluster.nodes[leader].multi.stats().proposals;
+    let proposals = cluster.nodes[leader].multi.outbox().stats().proposals;
     assert_eq!(request_all(&mut cluster, &requests), answers);
     assert_eq!(
-        cluster.nodes[leader].multi.stats().proposals,
+        cluster.nodes[leader].multi.outbox().stats().proposals,
         proposals,
         "rejected writes must not be proposed"
     );
@@ -231,10 +231,10 @@ fn large_session_table_is_sent_in_snapshot_and_causes_no_further_snapshots() {
         assert!(is_done(&cluster.request(leader, Request::Write { shard: S1, command: head.join(payload) })));
     }
     cluster.isolated.clear();
-    let bytes = cluster.nodes[leader].multi.session_bytes();
+    let bytes = cluster.nodes[leader].multi.sessions().bytes();
     cluster.run_until("the follower has all sessions", |cluster| session_bytes(cluster) == [bytes; 3]);
     cluster.run(100);
-    assert!(bytes > 1 << 20 && cluster.nodes[away].multi.stats().installs > 0, "{bytes}");
+    assert!(bytes > 1 << 20 && cluster.nodes[away].multi.outbox().stats().installs > 0, "{bytes}");
     cluster.assert_equal_states(S1);
     let generation = |cluster: &Cluster| cluster.nodes[leader].multi.status(S1).unwrap().generation;
     let before = generation(&cluster);

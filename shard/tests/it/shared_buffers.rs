@@ -18,7 +18,7 @@ fn submit_slice(cluster: &mut Cluster, node: usize) -> Bytes {
 /// Counts the entries in a node's log that point into the buffer. It compares pointers rather than using the reference
 /// count, because the fixture's network and disks also share payloads.
 fn entries_in(cluster: &Cluster, node: usize, buffer: &Bytes) -> usize {
-    let raft = cluster.nodes[node].multi.raft(S1).expect("the replica is there");
+    let raft = cluster.nodes[node].multi.replicas().raft(S1).expect("the replica is there");
     let log = raft.slice(raft.first_index()..raft.last_mark().index + 1).expect("the entry is in the log");
     log.filter(|entry| entry.data.as_ptr() == buffer.as_ptr()).count()
 }
@@ -51,7 +51,7 @@ fn busy_shard_with_dead_follower_detaches_old_entries_lazily() {
         let kept = |buffers: &[Bytes]| {
             buffers.iter().map(|buffer| entries_in(&cluster, node, buffer)).sum::<usize>()
         };
-        let raft = cluster.nodes[node].multi.raft(S1).unwrap();
+        let raft = cluster.nodes[node].multi.replicas().raft(S1).unwrap();
         let unapplied = (raft.last_mark().index - raft.applied_index()) as usize;
         assert_eq!(kept(&buffers[..100]), 0, "node {node}");
         assert!(kept(&buffers) > unapplied, "node {node} copies each entry as it applies it");

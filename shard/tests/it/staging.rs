@@ -234,7 +234,7 @@ fn staged_snapshot_is_installed_by_reference_to_its_files() {
     let installs = |write: &Record| matches!(write, Record::SnapshotInstall { mark, .. } if *mark == OFFERED);
     assert!(out.writes.iter().any(installs), "{:?}", out.writes);
     assert_eq!((follower.calls(), out.snapshot_removes), (vec!["restore", "installed"], vec![]));
-    assert_eq!(follower.multi.stats().installs, 1);
+    assert_eq!(follower.multi.outbox().stats().installs, 1);
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn staged_snapshot_with_bad_checksum_is_discarded() {
     bytes[at] ^= 1;
     follower.file = bytes.into();
     follower.offer();
-    while follower.multi.stats().bad_snapshots == 0 {
+    while follower.multi.outbox().stats().bad_snapshots == 0 {
         follower.send_pulled();
         let out = follower.run_staging();
         assert_eq!(out.snapshot_saves.len(), 0);
@@ -324,7 +324,10 @@ fn snapshot_that_differs_from_offer_is_rejected_at_its_header() {
     follower.file = snapshot_at(Mark::new(1, OFFERED.index + 1), &follower.descriptor);
     follower.offer();
     follower.send_pulled();
-    assert_eq!((follower.multi.stats().bad_snapshots, follower.calls()), (1, vec!["stage", "unstage"]));
+    assert_eq!(
+        (follower.multi.outbox().stats().bad_snapshots, follower.calls()),
+        (1, vec!["stage", "unstage"])
+    );
 }
 
 #[test]
@@ -348,5 +351,5 @@ fn snapshot_staged_from_deposed_leader_is_discarded() {
     follower.deliver(2, PeerMessage::Raft { shard, epoch, message });
     let out = follower.complete_save(generation, Ok(100));
     assert_eq!((follower.calls(), out.snapshot_removes.len()), (vec!["unstage"], 1));
-    assert_eq!(follower.multi.stats().installs, 0);
+    assert_eq!(follower.multi.outbox().stats().installs, 0);
 }

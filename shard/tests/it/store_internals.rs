@@ -87,7 +87,7 @@ impl Core {
             multi.bootstrap(0, descriptor, Box::new(store));
         }
         let mut core = Self { multi, shards, now: 0 };
-        while core.multi.leaders() < core.shards.len() {
+        while core.multi.leadership().leading() < core.shards.len() {
             core.now += 10 * MS;
             core.multi.tick(core.now);
             core.turns();

@@ -20,7 +20,7 @@ pub fn idle_cluster(members: usize, shards: u32) -> Cluster {
 }
 
 fn await_idle(cluster: &mut Cluster) {
-    let is_idle = |multi: &MultiRaft| multi.idle_replicas() == multi.shards().count();
+    let is_idle = |multi: &MultiRaft| multi.idle_replicas() == multi.replicas().shards().count();
     cluster.run(100);
     cluster.run_until("idle", |cluster| {
         cluster.now % (50 * MS) == 0 && cluster.nodes.iter().all(|node| is_idle(&node.multi))
@@ -28,11 +28,11 @@ fn await_idle(cluster: &mut Cluster) {
 }
 
 fn raft(cluster: &Cluster, node: usize, shard: ShardId) -> &Raft {
-    cluster.nodes[node].multi.raft(shard).unwrap()
+    cluster.nodes[node].multi.replicas().raft(shard).unwrap()
 }
 
 fn has_lease(cluster: &Cluster, node: usize, shard: ShardId) -> bool {
-    let lease = cluster.nodes[node].multi.readable(shard).and_then(|readable| readable.lease);
+    let lease = cluster.nodes[node].multi.replicas().readable(shard).and_then(|readable| readable.lease);
     lease.is_some_and(|lease| cluster.now < lease.until)
 }
 
@@ -129,7 +129,7 @@ fn write_takes_four_messages_and_commit_index_is_sent_lazily() {
 #[test]
 fn support_lapse_without_vote_changes_no_term_or_epoch() {
     let mut cluster = idle_cluster(3, 100);
-    let before = (terms(&cluster), cluster.nodes[0].multi.liveness().epochs);
+    let before = (terms(&cluster), cluster.nodes[0].multi.leadership().liveness().epochs);
     cluster.isolated.extend(0..3);
     cluster.run(2000);
     assert!(shards(&cluster).iter().all(|&shard| (0..3).all(|node| !has_lease(&cluster, node, shard))));
@@ -140,7 +140,7 @@ fn support_lapse_without_vote_changes_no_term_or_epoch() {
     cluster.run(70);
     assert!(shards(&cluster).iter().all(|&shard| (0..3).any(|node| has_lease(&cluster, node, shard))));
     await_idle(&mut cluster);
-    assert_eq!((terms(&cluster), cluster.nodes[0].multi.liveness().epochs), before);
+    assert_eq!((terms(&cluster), cluster.nodes[0].multi.leadership().liveness().epochs), before);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn follower_cut_off_only_from_leader_campaigns_with_backoff() {
     let term = raft(&cluster, leader, S1).term();
     cluster.cut_both_ways(leader, follower);
     cluster.run(30_000);
-    let campaigns = cluster.nodes[follower].multi.stats().campaigns;
+    let campaigns = cluster.nodes[follower].multi.outbox().stats().campaigns;
     assert!((5..=12).contains(&campaigns), "{campaigns} campaigns");
     assert!(has_lease(&cluster, leader, S1) && raft(&cluster, leader, S1).term() == term);
 }
@@ -243,7 +243,8 @@ fn releases_queued_for_calls_to_absent_replicas_are_bounded() {
 fn heartbeat_cost_of_stalled_core_is_independent_of_replica_count() {
     let [few, many] = [100, 10_000].map(|shards| {
         let mut cluster = Cluster::alone(shards);
-        cluster.run_until("leaders", |cluster| cluster.nodes[0].multi.leaders() == shards as usize);
+        cluster
+            .run_until("leaders", |cluster| cluster.nodes[0].multi.leadership().leading() == shards as usize);
         cluster.run(2000);
         let mut now = cluster.now;
         let multi = &mut cluster.nodes[0].multi;
@@ -348,7 +349,7 @@ fn removed_replica_that_misses_its_notices_is_released_and_destroyed() {
         cluster.request(leader, Request::ChangeMembers { shard: S1, changes, force: false }),
         ShardResponse::Done
     );
-    cluster.run_until("destroyed", |cluster| cluster.nodes[follower].multi.raft(S1).is_none());
+    cluster.run_until("destroyed", |cluster| cluster.nodes[follower].multi.replicas().raft(S1).is_none());
 }
 
 /// The leader is replaced while it is partitioned. It then receives support heartbeats from the voters' cores again,
@@ -436,7 +437,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let groups = vec![GroupBeatResponse { shard: S1, from, to, term, read_round: 0, stamp }];
     let beat_response = Some(BeatResponse { boot_epoch: 1, groups });
     multi.receive(now + 1, second, &mut PeerBatch { beat_response, ..PeerBatch::default() });
-    let mut confirmed = multi.raft(S1).unwrap().confirmed_followers();
+    let mut confirmed = multi.replicas().raft(S1).unwrap().confirmed_followers();
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }
 

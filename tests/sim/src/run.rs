@@ -85,7 +85,8 @@ pub fn run(plan: RunPlan) -> Report {
 /// Adds the shards that have no leader or a corrupt replica to a liveness violation, because they are its usual cause.
 fn with_unhealthy_shards(cluster: &Cluster, mut violation: Violation) -> Violation {
     if violation.property == "liveness" {
-        let shards = BTreeSet::from_iter(cluster.world.multi_rafts().flat_map(|(_, multi)| multi.shards()));
+        let shards =
+            BTreeSet::from_iter(cluster.world.multi_rafts().flat_map(|(_, multi)| multi.replicas().shards()));
         for shard in shards {
             if cluster.world.leader(shard).is_none()
                 || cluster.world.multi_rafts().any(|(_, multi)| multi.is_corrupt(shard))

@@ -34,7 +34,7 @@ fn membership_counts_as_changing_until_a_committed_change_is_applied() -> Result
         cluster
             .world
             .multi_rafts()
-            .filter_map(|(_, multi)| multi.raft(S1))
+            .filter_map(|(_, multi)| multi.replicas().raft(S1))
             .any(|raft| raft.membership_index() > raft.commit())
     };
     assert!(cluster.run_until(SEC, is_open)?);
@@ -61,7 +61,7 @@ fn membership_counts_as_changing_while_an_abandoned_change_waits() -> Result<(),
     cluster.run_for(2 * SEC)?;
     cluster.request_membership_change(4, S1, vec![seat(4, Seat::Voter), seat(3, Seat::Vacant)], false);
     assert!(cluster.run_until(SEC, |cluster| {
-        cluster.world.multi_rafts().any(|(_, multi)| multi.has_waiting_change(S1))
+        cluster.world.multi_rafts().any(|(_, multi)| multi.replicas().has_waiting_change(S1))
     })?);
     cluster.world.end_node(&mut cluster.checkers, 4, Crash::Process);
     assert!(cluster.run_until(SEC, |cluster| !cluster.workload.has_operator_requests_in_flight())?);
@@ -88,7 +88,8 @@ fn checker_sees_a_commit_while_its_replica_waits_for_a_turn() -> Result<(), Viol
     cluster.require_new_writes()?;
     cluster.start_clients();
     let is_done = cluster.run_until(60 * SEC, |cluster| {
-        let commit = cluster.world.multi_rafts().find_map(|(_, multi)| multi.raft(S1)).unwrap().commit();
+        let commit =
+            cluster.world.multi_rafts().find_map(|(_, multi)| multi.replicas().raft(S1)).unwrap().commit();
         assert!(cluster.checkers.safety.committed(S1, commit).is_some(), "entry {commit} is missed");
         cluster.workload.clients.counts.begun > 1000
     })?;
@@ -279,7 +280,7 @@ fn node_without_replicas_learns_of_a_missed_merge_and_split() -> Result<(), Viol
         cluster
             .world
             .multi_rafts()
-            .all(|(at, multi)| at.id != cluster.world.nodes[*node].id || multi.replica_count() == 0)
+            .all(|(at, multi)| at.id != cluster.world.nodes[*node].id || multi.replicas().len() == 0)
     };
     let bystander = (0..7).find(is_empty).unwrap();
     let right = cluster.world.shards[1].shard;
@@ -339,7 +340,7 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
         let mut peers = cluster
             .world
             .multi_rafts()
-            .filter_map(|(_, multi)| multi.raft(S1))
+            .filter_map(|(_, multi)| multi.replicas().raft(S1))
             .flat_map(|raft| raft.status().peers);
         peers.any(|peer| peer.state == FeedState::Snapshot)
     };

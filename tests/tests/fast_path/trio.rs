@@ -107,7 +107,7 @@ impl Trio {
     }
 
     pub fn raft(&self, node: usize, shard: ShardId) -> &Raft {
-        self.nodes[node].worker.multi().unwrap().raft(shard).unwrap()
+        self.nodes[node].worker.multi().unwrap().replicas().raft(shard).unwrap()
     }
 
     pub fn leader(&self, shard: ShardId) -> usize {
@@ -117,7 +117,7 @@ impl Trio {
     /// Sends the shard's leader a put of its key with this number.
     pub fn put(&mut self, shard: ShardId, number: u64) {
         let node = &mut self.nodes[self.leader(shard)];
-        let mut key = node.worker.multi().unwrap().descriptor(shard).unwrap().range.start.to_vec();
+        let mut key = node.worker.multi().unwrap().replicas().descriptor(shard).unwrap().range.start.to_vec();
         key.resize(8, 0);
         key.extend(number.to_be_bytes());
         // Like the commands of a real client, this one is in a buffer that is already shared.

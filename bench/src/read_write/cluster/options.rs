@@ -82,6 +82,10 @@ pub enum Workload {
     Put,
     /// Writes of new, random keys, in addition to --keys.
     Insert,
+    /// Like insert, on the condition that the key does not exist.
+    IfAbsent,
+    /// Exactly-once additions to four counters.
+    Add,
     /// Linearizable reads only.
     Get,
     /// Linearizable reads, with the nodes' files kept out of the page cache.

@@ -140,13 +140,17 @@ impl Slice<'_> {
         let through = self.sweep.upgrade()?.through.load(Relaxed);
         let deadline = port.now() + BACKGROUND_TIMEOUT_NS;
         let span = Span::from(range.clone());
-        let send = |shard: &Descriptor| {
+        let mut route = None;
+        let op_for = |shard: &Descriptor| {
+            route = Some(shard.route());
             let mut own = span.clip(&shard.range).expect("the shard contains the first key");
             if_planted!(Bug::MarkKeptByShard => own.end = shard.range.end.clone());
             let request = ChangesRequest::Expired { span: own.into(), through };
-            port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+            Op::Leader(shard.route(), LeaderRequest::Changes(request).into())
         };
-        let (route, response) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
+        let response =
+            port.route(Position::At(range.start.clone()), deadline, op_for).await.outcome().ok()?;
+        let route = route?;
         let ChangesFound::Page(page) = changes_of(response).ok()?.found else { return None };
         for rows in page.rows.chunks(batch_rows) {
             let rows = rows.iter().map(|(key, version, _)| (key.clone(), *version)).collect();

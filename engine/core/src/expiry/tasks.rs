@@ -5,6 +5,7 @@
 //! disks treat it like any other delete.
 
 use super::sweep::sweep_slice;
+use crate::op::Op;
 use crate::op::{Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use crate::routing::routing_table::Position;
@@ -116,12 +117,12 @@ async fn request_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -
     let deadline = port.now() + 2 * BACKGROUND_TIMEOUT_NS;
     let span = Span::from(range.clone());
     let mut requested = range.clone();
-    let send = |shard: &Descriptor| {
+    let op_for = |shard: &Descriptor| {
         requested = span.clip(&shard.range).expect("the shard contains the first key");
         let request = ChangesRequest::Sweep { span: requested.clone().into(), through, window };
-        port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+        Op::Leader(shard.route(), LeaderRequest::Changes(request).into())
     };
-    let (_, response) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
+    let response = port.route(Position::At(range.start.clone()), deadline, op_for).await.outcome().ok()?;
     let ChangesFound::Swept { rest } = changes_of(response).ok()?.found else { return None };
     let start = match rest {
         Some(rest) => rest.clip(&requested)?.start,

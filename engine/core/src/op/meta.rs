@@ -1,7 +1,7 @@
 //! The results of requests to the placement driver, and their conversion to and from `Response`. The archived layout
 //! is on the wire.
 
-use super::{NODE_STOPPED, Response};
+use super::Response;
 use crate::placement::MetaResponse;
 use floe_shard::{NodeId, Rejection, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -52,7 +52,7 @@ impl Response {
                 ControlError::NotLeader(leader.map(|node| node.0))
             }
             Self::Rejected(Rejection::Unavailable { reason }) => ControlError::Unavailable(reason),
-            Self::Rejected(Rejection::Stopped) => ControlError::Unavailable(NODE_STOPPED.into()),
+            Self::Rejected(Rejection::Stopped) => ControlError::Unavailable("the node has shut down".into()),
             Self::Rejected(Rejection::Denied { reason }) => ControlError::Denied(reason),
             Self::Rejected(Rejection::Busy(reason)) => ControlError::Unanswered(reason.to_string()),
             _ => ControlError::Unanswered(ControlError::NO_LEADER.into()),

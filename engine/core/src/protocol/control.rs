@@ -26,12 +26,14 @@ use self::check::{CheckResponse, CheckStep};
 use self::listing::{Listing, Lookup};
 use crate::boot_record::BootstrapStage;
 use crate::error::ClusterError;
+use crate::op::Response;
 use crate::placement::recovery::{Losses, RecoveryRequest, RecoveryResponse};
 use crate::placement::{MetaRequest, MetaResponse};
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
 use crate::protocol::transaction::TransactionMessage;
 use floe_raft::Nanos;
+use floe_shard::Rejection;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A control request to a node.
@@ -133,6 +135,16 @@ impl From<ControlError> for ClusterError {
             ControlError::NoMetaShard => Self::NoMetaShard("its first shard has not created it yet".into()),
             ControlError::NotLeader(_) => Self::Unanswered(ControlError::NO_LEADER.into()),
             ControlError::Unavailable(reason) | ControlError::Unanswered(reason) => Self::Unanswered(reason),
+        }
+    }
+}
+
+impl Response {
+    /// Like [`Response::into_meta`], for the caller of an administrative call.
+    pub fn into_admin_result(self) -> Result<MetaResponse, ClusterError> {
+        match self {
+            Self::Rejected(Rejection::Stopped) => Err(ClusterError::Stopped),
+            response => Ok(response.into_meta()?),
         }
     }
 }

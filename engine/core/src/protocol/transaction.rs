@@ -5,9 +5,7 @@
 //! a ticket.
 
 use crate::error::explain;
-use crate::op::{
-    Envelope, HeldView, HolderRequest, NODE_STOPPED, Op, OpClass, QueueEntry, Response, Transact,
-};
+use crate::op::{Envelope, HeldView, HolderRequest, Op, OpClass, QueueEntry, Response, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -44,7 +42,7 @@ pub struct QueuedTransact(#[rkyv(with = Unshare)] pub Arc<Transact>, pub QueueEn
 pub enum TransactionResponse {
     /// Committed, applied, or released.
     Done,
-    /// The condition at this position does not hold.
+    /// The condition at this position does not hold. For a cleanup, which has no conditions, it means `Undecided`.
     ConditionFailed(u32),
     Leader(LeaderResponse),
     /// The response to a `Resume`, if the shard's writes stayed paused throughout.
@@ -107,6 +105,7 @@ fn result_of(response: Response) -> TransactionResult {
         Response::Written { version } => Ok(TransactionResponse::Leader(LeaderResponse::Written(version))),
         Response::Done => Ok(TransactionResponse::Done),
         Response::ConditionFailed { condition } => Ok(TransactionResponse::ConditionFailed(condition)),
+        Response::Undecided => Ok(TransactionResponse::ConditionFailed(0)),
         Response::Leader(response) => Ok(TransactionResponse::Leader(*response)),
         Response::View(view) => Ok(TransactionResponse::View(*view)),
         Response::Snapshot(snapshot) => Ok(TransactionResponse::Snapshot(snapshot.0, snapshot.1)),
@@ -114,6 +113,20 @@ fn result_of(response: Response) -> TransactionResult {
         Response::Rejected(rejection) => Err(rejection.into()),
         Response::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
         Response::Value(_) | Response::Rows { .. } | Response::Meta(_) => result_of(Response::MISMATCHED),
+    }
+}
+
+impl Response {
+    /// Finishes decoding a peer's response, for which the op must be known.
+    pub(crate) fn decoded_for(self, op: &Op) -> Self {
+        match (self, op) {
+            (Self::ConditionFailed { .. }, Op::Leader(_, request))
+                if matches!(**request, LeaderRequest::Cleanup(_)) =>
+            {
+                Self::Undecided
+            }
+            (response, _) => response,
+        }
     }
 }
 
@@ -148,7 +161,7 @@ impl From<Rejection> for Failure {
             Rejection::Unavailable { reason } => Self::Unavailable(reason),
             Rejection::Denied { reason } => Self::Denied(reason),
             Rejection::BadCommand { reason } => Self::Refused(reason),
-            Rejection::Stopped => Self::Unavailable(NODE_STOPPED.into()),
+            Rejection::Stopped => Self::Unavailable(explain(&rejection)),
             // No op of this class is rejected for these reasons.
             Rejection::OutOfRange { .. }
             | Rejection::NotAMember { .. }

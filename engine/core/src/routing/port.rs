@@ -7,8 +7,7 @@ use crate::op::{Op, Outcome, Response};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
 use floe_shard::{
-    BusyReason, Descriptor, KeyRange, LeaderRequest, Rejection, Route, StateView, UnknownReason, Versioned,
-    ViewId,
+    BusyReason, KeyRange, LeaderRequest, Rejection, Route, StateView, UnknownReason, Versioned, ViewId,
 };
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -33,7 +32,8 @@ pub trait Port: Send + Sync {
     /// The routing table.
     fn routing_table(&self) -> &RoutingTable;
     /// Fetches the range at a position into the routing table, if the table does not fill its gaps automatically.
-    fn look_up(&self, position: Position, deadline: Nanos) -> Wait;
+    /// `bytes` is the size of the request that waits for it, which counts against the client's limit meanwhile.
+    fn look_up(&self, position: Position, bytes: usize, deadline: Nanos) -> Wait;
     /// Sends an op once, without retries.
     fn send(&self, request: Op, deadline: Nanos) -> Wait;
 
@@ -103,7 +103,7 @@ impl dyn Port + '_ {
                 self.routing_table().learn([&*descriptor])
             }
             Response::Rejected(Rejection::NoSuchShard { .. }) => {
-                drop(self.look_up(position.clone(), deadline))
+                drop(self.look_up(position.clone(), 0, deadline))
             }
             failure if failure.is_routing_failure() => {}
             failure => return Err(failure),
@@ -125,43 +125,6 @@ impl dyn Port + '_ {
             response = resend().await;
         }
         backoff.explain(response)
-    }
-
-    /// Calls `send` with the shard at `position`, and retries with backoff until the request reaches that shard's
-    /// leader or the deadline passes.
-    pub async fn route(
-        &self,
-        position: &Position,
-        deadline: Nanos,
-        send: impl FnMut(&Descriptor) -> Wait,
-    ) -> Outcome<(Route, Response)> {
-        self.route_with(position, deadline, send, Response::outcome).await
-    }
-
-    /// Like `route`, but `outcome` decides what each response means.
-    pub(crate) async fn route_with(
-        &self,
-        position: &Position,
-        deadline: Nanos,
-        mut send: impl FnMut(&Descriptor) -> Wait,
-        outcome: impl Fn(Response) -> Outcome,
-    ) -> Outcome<(Route, Response)> {
-        let mut backoff = Backoff::default();
-        loop {
-            let sent = {
-                let map = self.routing_table().map();
-                let known_shard = position.entry_in(&map).filter(|shard| shard.epoch.range > 0);
-                known_shard.map(|shard| (shard.route(), send(shard)))
-            };
-            match sent {
-                None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
-                Some((route, sent)) => match outcome(sent.await) {
-                    Err(failure) => self.refresh_route(position, failure, deadline)?,
-                    Ok(response) => return Ok((route, response)),
-                },
-            }
-            backoff.wait(self, deadline).await?;
-        }
     }
 }
 

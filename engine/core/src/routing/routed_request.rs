@@ -14,13 +14,13 @@
 //! For example, the first copy of an exactly-once write times out, and the second is rejected because the deadline
 //! has passed. The first copy may still be committed, so the caller is told that the outcome is unknown.
 //!
-//! Time is passed in as an argument, so the simulator runs this code unchanged. `dispatch.rs` drives it for real
-//! callers.
+//! This file only decides. `run.rs` has the one loop that sends and waits, for callers and coordinators alike.
+
+mod run;
 
 use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
 use crate::op::{Op, Response};
-use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::decode_mutating_batch;
 use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Rejection, ShardMap, UnknownReason, with_batch};
@@ -36,8 +36,8 @@ const TIMEOUT_NS: Nanos = 1_000_000_000;
 pub enum RoutingKey {
     /// By the keys in the request. The page of a scan is not rerouted, but handed back to its scan.
     Inside,
-    /// By the key that the caller supplied with a command for a custom state machine.
-    Key(Bytes),
+    /// By a position that the caller supplies, for example the key of a command for a custom state machine.
+    Given(Position),
 }
 
 /// One call with its routing and retry state, across all copies of its request.
@@ -113,6 +113,9 @@ impl RoutedRequest {
                     return Ok(0);
                 }
             }
+            // A core holds a coordinator's request only briefly while the shard has no leader.
+            (Response::Rejected(Rejection::NotLeader { .. }), _)
+                if matches!(self.request, Op::Leader(..)) => {}
             (Response::Unknown(reason), Some(once)) => {
                 once.doubt = Some(reason);
                 if reason == UnknownReason::DeadlinePassed {
@@ -145,22 +148,22 @@ impl RoutedRequest {
     /// # Errors
     /// No single shard can serve the request, and the error is the response for its caller.
     pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Response> {
+        self.reroute_with(routing_table, readdress)
+    }
+
+    /// Like `reroute`, but `address` adapts the request to its new shard.
+    fn reroute_with(
+        &mut self,
+        routing_table: &RoutingTable,
+        address: impl FnOnce(&mut Op, &Descriptor),
+    ) -> Result<(), Response> {
         let Some(rejection) = self.misrouted.take() else { return Ok(()) };
         let map = routing_table.map();
         let owner = self
             .owner(&map)
             .unwrap_or(Err(*rejection))
             .map_err(|rejection| self.final_response(Response::Rejected(rejection)))?;
-        change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
-        match &mut self.request {
-            Op::Read { shard, range_epoch, .. } => {
-                *shard = owner.shard;
-                *range_epoch = owner.epoch.range;
-            }
-            Op::Write { shard, .. } => *shard = owner.shard,
-            Op::Query { route, .. } => *route = owner.route(),
-            _ => {}
-        }
+        address(&mut self.request, owner);
         Ok(())
     }
 
@@ -170,11 +173,10 @@ impl RoutedRequest {
     }
 
     /// The position of the request's keys.
-    pub fn position(&self) -> Option<Position> {
+    fn position(&self) -> Option<Position> {
         Some(match (&self.routing_key, &self.request) {
-            (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) => {
-                Position::At(key.clone())
-            }
+            (RoutingKey::Given(position), _) => position.clone(),
+            (_, Op::Read { query: Query::Get { key }, .. }) => Position::At(key.clone()),
             (_, Op::Read { query: Query::Scan { end, reverse: true, .. }, .. }) => {
                 Position::Below(end.clone())
             }
@@ -183,29 +185,20 @@ impl RoutedRequest {
         })
     }
 
-    /// Continues after the ranges at [`RoutedRequest::position_in_gap`] have been looked up. The result is that of
-    /// [`RoutedRequest::on_response`].
-    pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Response> {
-        self.on_response(
-            now,
-            Response::Rejected(Rejection::NoSuchShard { shard: self.request.shard() }),
-            routing_table,
-        )
-    }
-
     /// The deadline of the whole call.
     pub fn deadline(&self) -> Nanos {
         self.deadline
     }
 
-    /// The size of the request.
-    pub fn size(&self) -> usize {
-        self.request.size()
+    /// Ends the call, and returns the response for its caller. That frees an exactly-once write's sequence number,
+    /// which must happen before the caller can start its next write.
+    pub fn finish(self, response: Response) -> Response {
+        self.final_response(response)
     }
 
     /// The response for the caller if no retry follows this response. A rejection becomes an unknown outcome if an
     /// earlier copy is in doubt.
-    pub fn final_response(&self, response: Response) -> Response {
+    fn final_response(&self, response: Response) -> Response {
         match (response, self.once.as_ref().and_then(|once| once.doubt)) {
             (Response::Rejected(_), Some(doubt)) => Response::Unknown(doubt),
             (response, _) => response,
@@ -215,9 +208,10 @@ impl RoutedRequest {
     /// The shard that owns the request's keys, or a rejection with the boundary that separates them. Returns `None`
     /// if that cannot be determined here.
     fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Rejection>> {
-        if let (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) =
-            (&self.routing_key, &self.request)
-        {
+        if let RoutingKey::Given(position) = &self.routing_key {
+            return position.entry_in(map).map(Ok);
+        }
+        if let Op::Read { query: Query::Get { key }, .. } = &self.request {
             return map.locate(key).map(Ok);
         }
         let span = self.span()?;
@@ -243,12 +237,26 @@ impl RoutedRequest {
     }
 }
 
+/// Addresses an unchanged request to another shard.
+fn readdress(request: &mut Op, owner: &Descriptor) {
+    change_head(request, |head| head.range_epoch = owner.epoch.range);
+    match request {
+        Op::Read { shard, range_epoch, .. } => {
+            *shard = owner.shard;
+            *range_epoch = owner.epoch.range;
+        }
+        Op::Write { shard, .. } => *shard = owner.shard,
+        Op::Query { route, .. } => *route = owner.route(),
+        _ => {}
+    }
+}
+
 /// The range epoch by which a request was routed.
 fn range_epoch_of(request: &Op) -> Option<u64> {
     match request {
         Op::Read { range_epoch, .. } => Some(*range_epoch),
         Op::Write { command, .. } => CommandHead::split(command).map(|(head, _)| head.range_epoch),
-        Op::Query { route, .. } => Some(route.range_epoch),
+        Op::Query { route, .. } | Op::Leader(route, _) => Some(route.range_epoch),
         _ => None,
     }
 }

@@ -42,7 +42,7 @@ impl<T: StubPort> Port for T {
         self.table()
     }
 
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+    fn look_up(&self, _: Position, _: usize, _: Nanos) -> Wait {
         ready(Response::Done)
     }
 

@@ -98,7 +98,7 @@ impl RunningOrder {
             };
             let overlaps =
                 |descriptor: &Descriptor| descriptor.range.clip(&self.range.start, &self.range.end).is_some();
-            if shard != ShardId::META && multi.descriptor(shard).is_some_and(overlaps) {
+            if shard != ShardId::META && multi.replicas().descriptor(shard).is_some_and(overlaps) {
                 let mut up_to = match position.current {
                     Some((current, index)) if current == shard => Some(index),
                     _ => None,

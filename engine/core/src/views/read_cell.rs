@@ -74,8 +74,11 @@ struct Publishable<'a> {
 
 impl<'a> Publishable<'a> {
     fn of(multi: &'a MultiRaft, shard: ShardId) -> Option<Self> {
-        let readable = multi.readable(shard)?;
-        let term = readable.lease.map(|lease| lease.term).or_else(|| Some(multi.lease_supports(shard)?.term));
+        let readable = multi.replicas().readable(shard)?;
+        let term = readable
+            .lease
+            .map(|lease| lease.term)
+            .or_else(|| Some(multi.replicas().lease_supports(shard)?.term));
         Some(Self { multi, shard, readable, term: term.unwrap_or(0) })
     }
 
@@ -87,7 +90,7 @@ impl<'a> Publishable<'a> {
 
     /// The number of supports that the lease needs, and the supports to choose from.
     fn supports(&self) -> (usize, impl Iterator<Item = &'a Arc<Support>> + use<'a>) {
-        let lease = self.multi.lease_supports(self.shard);
+        let lease = self.multi.replicas().lease_supports(self.shard);
         let needed = lease.as_ref().map_or(usize::MAX, |lease| lease.needed);
         (needed, lease.into_iter().flat_map(|lease| lease.supports))
     }
@@ -383,7 +386,7 @@ impl Cell {
     }
 
     fn publish(&self, current: &Publishable<'_>, grant: Arc<Grant>, unread_before: u8) {
-        let Some(state) = current.multi.view(current.shard) else { return };
+        let Some(state) = current.multi.replicas().view(current.shard) else { return };
         debug_assert_eq!(
             grant.range_epoch, current.readable.range_epoch,
             "a grant must not outlive its range epoch in shard {}",
@@ -517,7 +520,7 @@ mod tests {
     fn sole_leader(descriptors: &[Descriptor]) -> MultiRaft {
         let me = CoreAddr { node: NodeId(1), core: 0 };
         let mut multi = MultiRaft::new(me, ShardConfig::default(), 1, 7);
-        multi.allow_promises(1);
+        multi.replicas_mut().allow_promises(1);
         multi.bootstrap(1, descriptors[0].clone(), Box::new(MemoryStore::new()));
         run(&mut multi, 1..20);
         multi

@@ -298,7 +298,7 @@ impl WatchStream {
         let wait = if is_known_shard {
             port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
         } else {
-            port.look_up(Position::At(id.start.clone()), self.caller.deadline())
+            port.look_up(Position::At(id.start.clone()), 0, self.caller.deadline())
         };
         self.large_in_flight += usize::from(!is_long_poll);
         debug_assert!(

@@ -277,7 +277,7 @@ impl Core {
         self.shared.config.shard = shard.clone();
         self.shared.config.wal = wal.clone();
         self.shared.multi.tune(now, shard.clone(), *limits);
-        self.shared.multi.limit_sessions(*sessions);
+        self.shared.multi.sessions_mut().set_limits(*sessions);
         self.shared.multi.limit_memory(memory.transactions);
         self.shared.connections.queued_bytes_max = memory.peer_bytes;
         self.router.memory = *memory;
@@ -457,7 +457,7 @@ impl Core {
     fn skippable_ticks(&self) -> u64 {
         let Shared { config, multi, connections, .. } = &self.shared;
         let is_empty =
-            multi.replica_count() == 0 && self.router.requests().is_empty() && self.bootstrap.is_decided();
+            multi.replicas().len() == 0 && self.router.requests().is_empty() && self.bootstrap.is_decided();
         if is_empty && config.me.core > 0 && !config.owns(ShardId::META) {
             connections.skippable_checks()
         } else {
@@ -516,7 +516,10 @@ impl Core {
         }
         let barrier = self.shared.wal.barrier();
         let until = *self.settled_at.get_or_insert(barrier);
-        if until != FrameSeq::MAX && self.shared.wal.durable() >= until && self.shared.multi.is_settled() {
+        if until != FrameSeq::MAX
+            && self.shared.wal.durable() >= until
+            && self.shared.multi.replicas().is_settled()
+        {
             self.settled_at = Some(FrameSeq::MAX);
             let me = self.shared.config.me.core;
             if me == 0 {

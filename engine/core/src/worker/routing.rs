@@ -312,7 +312,7 @@ impl Router {
                 let replacement = reject_mismatched_response(cx.config, peer, &pending.op, &answer);
                 return self.finish(id, replacement, cx);
             }
-            Some(_) => answer,
+            Some(_) => answer.decoded_for(&pending.op),
         };
 
         let is_local = pending.origin.is_local();
@@ -513,7 +513,7 @@ impl Router {
     /// This keeps the pause that a split causes short.
     pub(crate) fn unpark_after_split(&mut self, leaders: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
         let has_split = |shard: &ShardId| {
-            cx.multi.descriptor(*shard).is_some_and(|descriptor| descriptor.epoch.range > 1)
+            cx.multi.replicas().descriptor(*shard).is_some_and(|descriptor| descriptor.epoch.range > 1)
         };
         let with_leader = leaders.iter().filter(|(_, leader)| leader.is_some()).map(|(shard, _)| *shard);
         let led = Vec::from_iter(with_leader.filter(has_split));
@@ -556,7 +556,8 @@ impl Router {
             && place == RequestState::Submitted
             && !self.is_closed
             && let Some(command) = op.command()
-            && let write_pressure @ 1.. = cx.multi.write_pressure(op.shard()).max(self.log_pressure)
+            && let write_pressure @ 1.. =
+                cx.multi.replicas().write_pressure(op.shard()).max(self.log_pressure)
             && let Some(due) = self.write_throttle.charge(cx.now, command.len(), write_pressure, deadline)
         {
             add(&cx.config.metrics.writes_slowed, 1);

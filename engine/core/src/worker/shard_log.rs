@@ -15,7 +15,7 @@ const BOUNDARY_BYTES_MAX: usize = 32;
 /// Logs a change of leader. Call it in the turn that reported the change, so that the replica is still in that term.
 pub(crate) fn log_leader(shard: ShardId, leader: Option<NodeId>, cx: &Context) {
     let node = cx.config.me.node.0;
-    let term = cx.multi.raft(shard).map(|raft| raft.term());
+    let term = cx.multi.replicas().raft(shard).map(|raft| raft.term());
     let shard = shard.0;
     match leader {
         Some(NodeId(leader)) => throttled!(INFO, "leader elected", node, shard, term, leader),

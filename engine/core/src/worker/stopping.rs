@@ -43,7 +43,8 @@ impl WalTrim {
     fn begin(cx: &Context) -> Self {
         let Shortcuts { trimmed_wal_bytes_min, snapshot_cost_bytes, .. } = cx.config.shortcuts;
         let wal_bytes = cx.wal.bytes_in_use();
-        let costs = cx.multi.shards().map(|shard| cx.multi.rebase_bytes(shard, snapshot_cost_bytes));
+        let costs =
+            cx.multi.replicas().shards().map(|shard| cx.multi.rebase_bytes(shard, snapshot_cost_bytes));
         let is_worthwhile = wal_bytes >= trimmed_wal_bytes_min && costs.sum::<u64>() < wal_bytes;
         Self { check_at: cx.now, give_up_at: if is_worthwhile { cx.now + TRIM_NS } else { cx.now } }
     }
@@ -93,7 +94,7 @@ impl Stopping {
     pub(crate) fn begin(cx: &mut Context) -> Self {
         cx.multi.retire(cx.now);
         Self {
-            leaderships: cx.multi.leaders(),
+            leaderships: cx.multi.leadership().leading(),
             transfer_until: next_transfer_deadline(cx),
             trim: None,
             drain_until: None,
@@ -111,11 +112,11 @@ impl Stopping {
     ) -> Progress {
         let now = cx.now;
         // Wait for the leadership transfers for as long as they make progress.
-        if cx.multi.leaders() < self.leaderships {
-            self.leaderships = cx.multi.leaders();
+        if cx.multi.leadership().leading() < self.leaderships {
+            self.leaderships = cx.multi.leadership().leading();
             self.transfer_until = next_transfer_deadline(cx);
         }
-        if self.trim.is_none() && !cx.multi.has_retired() && now < self.transfer_until {
+        if self.trim.is_none() && !cx.multi.leadership().has_retired() && now < self.transfer_until {
             return Progress::Running;
         }
 

@@ -82,6 +82,7 @@ impl Connector {
     ///
     /// # Errors
     /// The node cannot be reached, or does not respond within `limit`.
+    #[doc(hidden)]
     pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
         self.connect_blocking(endpoint, limit)
             .and_then(BlockingConnection::status)
@@ -93,6 +94,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
         self.connect_blocking(endpoint, limit).and_then(BlockingConnection::map).map_err(failure_at(endpoint))
     }
@@ -101,6 +103,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
         let response = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let Ok(ControlResponse::Tls(status)) = response else { return Err(no_answer(endpoint)) };
@@ -112,6 +115,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
             Ok(ControlResponse::LockedKeys(keys)) => Ok(keys),
@@ -125,6 +129,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_contended_keys(
         &self,
         endpoint: &str,
@@ -138,6 +143,7 @@ impl Connector {
 
     /// Asks one node for its load metrics.
     #[doc(hidden)]
+    #[doc(hidden)]
     pub fn ask_load_metrics(&self, endpoint: &str, limit: Duration) -> Result<NodeMetrics, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Metrics, limit)? {
             Ok(ControlResponse::Metrics(metrics)) => Ok(*metrics),
@@ -149,6 +155,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_checkpoints(
         &self,
         endpoint: &str,
@@ -164,6 +171,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_absent_nodes(
         &self,
         endpoint: &str,
@@ -179,6 +187,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_release(&self, endpoint: &str, limit: Duration) -> Result<ClusterVersion, ConnectError> {
         Ok(self.connect_blocking(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
     }
@@ -187,6 +196,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
         match self.ask_node(endpoint, ControlRequest::Driver, limit)? {
             Ok(ControlResponse::Driver(driver)) => Ok(Some(driver)),
@@ -199,6 +209,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for [`Connector::ask_status`].
+    #[doc(hidden)]
     pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
         let response = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
         let Ok(ControlResponse::Notice(notice)) = response else { return Err(no_answer(endpoint)) };
@@ -211,6 +222,7 @@ impl Connector {
     ///
     /// # Errors
     /// The node cannot be reached, does not respond within `limit`, or rejects the request. The message says why.
+    #[doc(hidden)]
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
         let question = Info::ForgetStore { node: node.0 };
         let response = self.connect_blocking(endpoint, limit).and_then(|mut node| node.ask(&question));
@@ -223,6 +235,7 @@ impl Connector {
 
     /// Has the node at `endpoint` record the directory id of the node at `admitted`, in case it has forgotten that id
     /// while the two were connected.
+    #[doc(hidden)]
     #[doc(hidden)]
     pub fn ask_to_record_store(
         &self,
@@ -249,6 +262,7 @@ impl Connector {
     ///
     /// # Errors
     /// The node cannot be reached, or gets no response from the meta shard.
+    #[doc(hidden)]
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
             MetaResponse::Status(status) => Ok(status),
@@ -260,6 +274,7 @@ impl Connector {
     ///
     /// # Errors
     /// The same as for `Admin::stuck_orders` and for [`Connector::ask_cluster`].
+    #[doc(hidden)]
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
             MetaResponse::Stuck(orders) => Ok(orders),
@@ -312,6 +327,7 @@ impl Connector {
     ///
     /// # Errors
     /// The node would reject the changes, cannot be reached, or does not respond within `limit`.
+    #[doc(hidden)]
     pub fn ask_settings(
         &self,
         endpoint: &str,
@@ -327,6 +343,7 @@ impl Connector {
     /// # Errors
     /// The same as for [`Connector::ask_settings`]. A node that does not respond may have applied the changes, and
     /// it is safe to retry.
+    #[doc(hidden)]
     pub fn ask_to_tune(
         &self,
         endpoint: &str,

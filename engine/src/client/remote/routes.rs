@@ -22,7 +22,7 @@ use super::usage::Usage;
 use crate::mailbox::completions::CompletionAllocator;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
-use floe_core::op::{Envelope, NODE_STOPPED, Op, OpClass, Response};
+use floe_core::op::{Envelope, Op, OpClass, Response};
 use floe_core::protocol::codec::{ClientMessage, PlainResponse, UnlockedGet};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlResponse};
@@ -385,13 +385,8 @@ impl RequestTable {
             Response::Rejected(rejection @ (Rejection::Unavailable { .. } | Rejection::NotLeader { .. })) => {
                 pending.avoid = Some(link_id);
                 // `NotLeader` is not remembered. If no node finds a leader, the request fails with a timeout.
-                pending.rejection = match rejection {
-                    // This text says that retrying is useless, which is true only for a client embedded in the node.
-                    Rejection::Unavailable { reason } if reason == NODE_STOPPED => {
-                        Some(Rejection::Unavailable { reason: "the node has shut down".into() }.into())
-                    }
-                    other => matches!(other, Rejection::Unavailable { .. }).then(|| other.into()),
-                };
+                pending.rejection =
+                    matches!(rejection, Rejection::Unavailable { .. }).then(|| rejection.into());
                 // Park the request until the next tick. If this is the only node, it would otherwise be asked again
                 // in a tight loop.
                 pending.state = SendState::Parked;

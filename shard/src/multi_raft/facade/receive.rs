@@ -193,7 +193,7 @@ impl MultiRaft {
     /// A replica that is missing from the descriptor is accepted, since it may be newer than the descriptor. Raft
     /// still validates its messages.
     fn accepts_sender(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
-        let placed_on = self.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
+        let placed_on = self.table.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
         let Some(node) = placed_on.filter(|&node| node != peer.node) else { return true };
         self.outbox.reject(RejectedMessage { peer, shard, from, why: Fault::ForeignReplica { node } });
         false

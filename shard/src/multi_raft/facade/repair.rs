@@ -56,7 +56,7 @@ impl MultiRaft {
         self.advance_clock(now);
         self.repairs.examine_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
         self.repairs.advance_all(&self.leadership.peers, &mut self.table, &mut self.outbox);
-        self.admission.is_memory_short = self.pressure() > Pressure::None;
+        self.admission.is_memory_short = self.table.pressure() > Pressure::None;
         for slot in self.table.throttled() {
             self.update_throttle(slot);
         }

@@ -5,7 +5,9 @@ use super::MultiRaft;
 use crate::message::command::transaction::TransactionId;
 use crate::message::config::MemoryLimits;
 use crate::message::ids::ShardId;
+use crate::message::request::RequestId;
 use crate::state::locks::LockTableItem;
+use crate::state::transaction::LockStats;
 use crate::state::transaction::ViewNote;
 
 impl MultiRaft {
@@ -20,7 +22,7 @@ impl MultiRaft {
         self.outbox.callers.limits = limits;
     }
 
-    /// Returns the note that belongs to the current [`MultiRaft::view`] of a shard, if it has one.
+    /// Returns the note that belongs to the current `ReplicaTable::view` of a shard, if it has one.
     pub fn view_note(&self, shard: ShardId) -> Option<ViewNote> {
         if !self.outbox.takes_transaction_shortcuts {
             return None;
@@ -53,5 +55,35 @@ impl MultiRaft {
                 self.table.touch(slot);
             }
         }
+    }
+
+    /// Withdraws a request that is waiting for a lock or a pause, and returns whether it was. A withdrawn request
+    /// is guaranteed to have no effect, and gets no answer.
+    pub fn withdraw(&mut self, shard: ShardId, id: RequestId) -> bool {
+        let Some(slot) = self.table.slot(shard) else { return false };
+        let work = &mut self.table[slot].work;
+        let has_waited =
+            work.participant.has_leader_locks() && work.participant.withdraw(id, &mut self.outbox);
+        if has_waited {
+            self.outbox.callers.close(id);
+        }
+        has_waited
+    }
+
+    /// Rejects the blocked requests for which `is_late` is true. It takes O(blocked requests and their shards).
+    pub fn reject_blocked(&mut self, is_late: impl FnMut(RequestId) -> bool) {
+        if self.outbox.blocked_requests() > 0 {
+            self.transactions.reject_past_deadline(is_late, &mut self.table, &mut self.outbox);
+        }
+    }
+
+    /// Lock statistics of all replicas. It takes O(prepared parts on this core).
+    pub fn lock_stats(&self) -> LockStats {
+        self.transactions.stats(&self.table)
+    }
+
+    /// The keys on which transactions have queued during the last few seconds, and how often. Call it regularly.
+    pub fn contended_keys(&mut self) -> Vec<(bytes::Bytes, u64)> {
+        self.outbox.contention.keys(self.table.now())
     }
 }

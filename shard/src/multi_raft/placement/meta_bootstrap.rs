@@ -69,7 +69,8 @@ impl Placement {
         founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !has_tombstone
     }
 
-    pub(crate) fn record_meta_alive(&mut self) {
+    /// Reports that the meta shard has committed an entry. From then on the members of shard 1 may change again.
+    pub fn record_meta_alive(&mut self) {
         self.is_meta_alive = true;
     }
 

@@ -7,9 +7,6 @@
 //! If the conditions need rows from disk, a background job evaluates them and the entry is applied again when the
 //! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
 //!
-//! Each step ends in a [`StepResult`]. Only [`StepResult::into_outcome`] knows how those are expressed in the released
-//! `ShardResponse`, which has no variants for the commit protocol.
-//!
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
@@ -80,8 +77,7 @@ enum StepResult {
     Applied,
     /// The part is staged and its keys are locked. Whether the transaction commits is still open.
     Staged,
-    /// The step says nothing about the outcome: `CheckStatus` found a part that is still staged, or `Decide` found
-    /// none.
+    /// See [`ShardResponse::Undecided`].
     Undecided,
     /// The condition, addition or mutation with this number failed.
     ConditionFailed(u32),
@@ -98,15 +94,12 @@ enum StepResult {
 const TABLE_FULL: StepResult = StepResult::Rejected(Rejection::Busy(BusyReason::LogMemory));
 
 impl StepResult {
-    /// Converts to the form from which the replica builds the released [`ShardResponse`]. Coordinators of all releases
-    /// interpret these answers, so they must not change.
     fn into_outcome(self, version: u64) -> ApplyOutcome {
         match self {
             Self::Applied => ApplyOutcome::Command(CommandResult::Written),
             // A finished answer bypasses the session table, which must not report a write before it has committed.
             Self::Staged => ApplyOutcome::Answered(Box::new(ShardResponse::Written { version })),
-            // A cleanup has no conditions, so this cannot be mistaken for a real failed condition.
-            Self::Undecided => ApplyOutcome::Command(CommandResult::ConditionFailed(0)),
+            Self::Undecided => ApplyOutcome::Answered(Box::new(ShardResponse::Undecided)),
             Self::ConditionFailed(condition) => {
                 ApplyOutcome::Command(CommandResult::ConditionFailed(condition))
             }

@@ -142,7 +142,7 @@ impl Leader {
 
     fn with(machine: impl StateMachine + 'static) -> Self {
         let mut multi = MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, ShardConfig::default(), 1, 1);
-        multi.limit_blocked(3);
+        multi.outbox_mut().limit_blocked(3);
         multi.bootstrap(0, pre_split(&[NodeId(1)], 1, 1).remove(0), Box::new(machine));
         let mut leader = Self {
             multi,
@@ -219,7 +219,7 @@ impl Leader {
     }
 
     fn value(&self, key: &str) -> Option<Bytes> {
-        self.multi.view(SHARD).unwrap().view.get(key.as_bytes()).unwrap().map(|row| row.value)
+        self.multi.replicas().view(SHARD).unwrap().view.get(key.as_bytes()).unwrap().map(|row| row.value)
     }
 }
 
@@ -229,7 +229,7 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
     leader.submit(prepare(1, put_part("a", 1)));
     // These writes are proposed right after the prepare, and run into its lock when they are applied.
     let [first, second, third] = ["1", "2", "3"].map(|value| leader.submit(put("a", value)));
-    assert_eq!((leader.answer(first), leader.multi.blocked_requests()), (None, 3));
+    assert_eq!((leader.answer(first), leader.multi.outbox().blocked_requests()), (None, 3));
     assert_eq!(
         leader.call(put("a", "4")),
         Some(ShardResponse::Rejected(Rejection::Busy(BusyReason::Requests)))
@@ -239,7 +239,7 @@ fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
     leader.multi.reject_proposals(Some(BusyReason::DiskFull));
     leader.abort(1);
     assert!(is_written(leader.answer(first)) && is_written(leader.answer(second)));
-    assert_eq!((leader.value("a"), leader.multi.open_requests()), (Some("2".into()), 0));
+    assert_eq!((leader.value("a"), leader.multi.outbox().open_requests()), (Some("2".into()), 0));
 }
 
 #[test]

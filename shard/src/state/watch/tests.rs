@@ -33,7 +33,7 @@ impl Core {
             answers: BTreeMap::new(),
             responses: BTreeMap::new(),
         };
-        core.multi.set_origin(1);
+        core.multi.outbox_mut().set_origin(1);
         core.multi.limit_watches(WatchLimits { buffer_bytes, ..WatchLimits::default() });
         for shard in &core.shards {
             core.multi.bootstrap(0, shard.clone(), Box::new(MemoryStore::new()));

@@ -117,7 +117,7 @@ impl Node {
         self.last_frame += 1;
         let mut out = Turns { frame: self.last_frame, ..Turns::default() };
         let mut output = Output::default();
-        let mut applied = self.multi.stats().applied;
+        let mut applied = self.multi.outbox().stats().applied;
         for (from, batch) in std::mem::take(&mut self.inbox) {
             self.receive(now, from, batch, &mut output, &mut out);
         }
@@ -145,7 +145,7 @@ impl Node {
         let mut written = 0;
         while turns == 0 || self.multi.has_work() {
             out.continue_with(std::mem::take(&mut output), &mut self.multi, now);
-            let applied_before = std::mem::replace(&mut applied, self.multi.stats().applied);
+            let applied_before = std::mem::replace(&mut applied, self.multi.outbox().stats().applied);
             self.applied_per_turn = self.applied_per_turn.max(applied - applied_before);
             let entries = out.writes[written..].iter().map(entries_of).max().unwrap_or(0);
             self.entries_per_turn = self.entries_per_turn.max(entries);

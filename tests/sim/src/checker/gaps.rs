@@ -59,7 +59,7 @@ impl GapCauses {
 
     /// Observes a core after a step in which the `turned` shards had a turn.
     pub fn observe(&mut self, core: CoreAddr, incarnation: u64, multi: &MultiRaft, turned: &[ShardId]) {
-        let installs = multi.stats().installs;
+        let installs = multi.outbox().stats().installs;
         let before = self.cores.remove(&core).filter(|seen| seen.incarnation == incarnation);
         let has_new_snapshots = before.as_ref().is_none_or(|seen| seen.installs != installs);
         let (mut ranges, mut snapshots) = before.map_or_default(|seen| (seen.ranges, seen.snapshots));
@@ -69,7 +69,9 @@ impl GapCauses {
             turned.to_vec()
         };
         for shard in shards.into_iter().filter(|shard| *shard != ShardId::META) {
-            let (Some(descriptor), Some(version)) = (multi.descriptor(shard), multi.version(shard)) else {
+            let (Some(descriptor), Some(version)) =
+                (multi.replicas().descriptor(shard), multi.version(shard))
+            else {
                 continue;
             };
             let range = &descriptor.range;

@@ -77,7 +77,7 @@ impl ProtocolChecker {
     /// Records the state of a replica. Returns false if the core has no such replica.
     pub fn observe(&mut self, shard: ShardId, multi: &MultiRaft) -> bool {
         let (Some(descriptor), Some(version), Some(service)) =
-            (multi.descriptor(shard), multi.version(shard), multi.service(shard))
+            (multi.replicas().descriptor(shard), multi.version(shard), multi.service(shard))
         else {
             return false;
         };

@@ -79,9 +79,9 @@ fn new_multi_raft(config: &ShardConfig, watch_limits: WatchLimits, incarnation: 
     let mut multi =
         MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, config.clone(), incarnation, incarnation);
     multi.enable_transaction_shortcuts();
-    multi.allow_promises(SEC);
-    multi.limit_blocked(1024);
-    multi.set_origin(1);
+    multi.replicas_mut().allow_promises(SEC);
+    multi.outbox_mut().limit_blocked(1024);
+    multi.outbox_mut().set_origin(1);
     multi.limit_watches(watch_limits);
     multi
 }
@@ -130,7 +130,7 @@ impl Leader {
     }
 
     pub fn descriptor(&self) -> Option<&Descriptor> {
-        self.multi.descriptor(self.shard)
+        self.multi.replicas().descriptor(self.shard)
     }
 
     /// Whether another leader can take over. A real node replays a split that is not finished, but here the parent
@@ -148,7 +148,7 @@ impl Leader {
         random: &mut Random,
     ) -> Vec<RequestId> {
         self.cells.close([self.shard].into_iter());
-        let raft = self.multi.raft(self.shard).expect("only a leader with a log is replaced");
+        let raft = self.multi.replicas().raft(self.shard).expect("only a leader with a log is replaced");
         // A leader that has not committed an entry of its own may not know that its predecessor's are committed.
         if raft.is_leader() && raft.term_at(raft.commit()) == Some(raft.term()) {
             self.log.truncate(random.between(raft.commit(), raft.last_mark().index));

@@ -158,7 +158,7 @@ impl Port for ExplorerPort {
     }
 
     /// A node's table fills its gaps automatically, so this only waits.
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+    fn look_up(&self, _: Position, _: usize, _: Nanos) -> Wait {
         self.sleep(MS)
     }
 

@@ -123,7 +123,7 @@ impl Explorer {
             Message::Response(id, response) => self.on_response(id, response),
             Message::Retry(id) => self.send_copy(id),
             Message::Withdraw(shard, id) => {
-                if self.leaders[&shard].multi.blocked_requests() > 0 {
+                if self.leaders[&shard].multi.outbox().blocked_requests() > 0 {
                     self.deliver(shard, Input::Withdraw(id));
                 }
             }

@@ -19,8 +19,9 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
     let shards = Vec::from_iter(world.shard_ids());
     let shard = *world.random.pick(&shards);
     let node = world.random.index(world.nodes.len());
-    let has_voters =
-        |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
+    let has_voters = |multi: &MultiRaft| {
+        multi.replicas().raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3)
+    };
     let corrupt = world.multi_rafts().filter(|(_, multi)| multi.is_corrupt(shard)).count();
     // A corrupt leader leaves outcomes unknown.
     let is_allowed = world.plan.allows_unknown_outcomes && !may_lack_a_node(world);
@@ -47,8 +48,11 @@ pub(super) fn corrupt_random_replica(world: &mut World) {
 pub(crate) fn restore_lost_majorities(world: &mut World, checkers: &mut ReplicaCheckers) -> bool {
     let mut has_restarted = false;
     for shard in Vec::from_iter(world.shard_ids()) {
-        let replicas =
-            || world.multi_rafts().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
+        let replicas = || {
+            world
+                .multi_rafts()
+                .filter_map(|(node, multi)| Some((node.id, multi, multi.replicas().raft(shard)?)))
+        };
         let lost = Vec::from_iter(replicas().filter(|(_, multi, _)| multi.is_corrupt(shard)));
         let node_to_restart = replicas().find_map(|(_, _, raft)| {
             let voters = &raft.membership().voters;

@@ -60,7 +60,7 @@ impl FaultInjector {
             return;
         };
         let commits = |(host, multi): (&Node, &MultiRaft)| {
-            index(host.id) == node && multi.raft(shard).is_some_and(|raft| raft.commit() > before)
+            index(host.id) == node && multi.replicas().raft(shard).is_some_and(|raft| raft.commit() > before)
         };
         if world.multi_rafts().any(commits) {
             self.watched_new_leader = None;
@@ -117,8 +117,9 @@ pub(crate) fn crash_after_snapshot_install(world: &mut World, checkers: &mut Rep
 /// and its commit index.
 fn find_new_leader(world: &World, node: usize) -> Option<(usize, ShardId, Index)> {
     let here = world.multi_rafts().filter(|(host, _)| index(host.id) == node);
-    let rafts =
-        here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?))));
+    let rafts = here.flat_map(|(_, multi)| {
+        multi.replicas().shards().filter_map(|shard| Some((shard, multi.replicas().raft(shard)?)))
+    });
     let is_new = |raft: &Raft| raft.is_leader() && raft.term_at(raft.commit()) != Some(raft.term());
     rafts.filter(|(_, raft)| is_new(raft)).map(|(shard, raft)| (node, shard, raft.commit())).next()
 }

@@ -99,7 +99,8 @@ impl Wipes {
         self.outdated.insert(node, outdated);
         for shard in world.shard_ids() {
             let here = world.multi_rafts().filter(|(host, _)| host.id == id);
-            let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
+            let replicas: Vec<_> =
+                here.filter_map(|(_, multi)| Some(multi.replicas().raft(shard)?.id())).collect();
             let initial_shards = world.shards.iter().find(|initial_shards| initial_shards.shard == shard);
             let descriptor = world.newest_descriptor(shard).or(initial_shards);
             let placed =
@@ -341,8 +342,9 @@ fn request_evict_or_add(
 /// Whether any replica on a node has a descriptor that satisfies `wanted`.
 fn has_descriptor_matching(world: &World, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
     let here = world.multi_rafts().filter(|(host, _)| index(host.id) == node);
-    let mut descriptors =
-        here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
+    let mut descriptors = here.flat_map(|(_, multi)| {
+        multi.replicas().shards().filter_map(|shard| multi.replicas().descriptor(shard))
+    });
     descriptors.any(wanted)
 }
 
@@ -361,7 +363,7 @@ fn is_meta_shard_settled(world: &World) -> bool {
     let (Some(registry), Some(meta)) = (&world.registry, world.newest_descriptor(ShardId::META)) else {
         return false;
     };
-    let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
+    let is_current = |(_, multi): &(_, &MultiRaft)| multi.replicas().descriptor(ShardId::META) == Some(meta);
     registry.moves().next().is_none()
         && registry.splits().next().is_none()
         && world.multi_rafts().filter(is_current).count() == meta.replicas.len()
@@ -373,13 +375,15 @@ pub(crate) fn is_membership_changing(world: &World, workload: &Workload) -> bool
     let is_behind = |shard: ShardId| {
         let epoch = epoch(shard);
         world.multi_rafts().any(|(_, multi)| {
-            let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
+            let (Some(raft), Some(descriptor)) =
+                (multi.replicas().raft(shard), multi.replicas().descriptor(shard))
+            else {
                 return false;
             };
             let applied = multi.status(shard).map_or(0, |status| status.applied.index);
             descriptor.epoch.membership < epoch
                 || raft.membership_index() > applied
-                || multi.has_waiting_change(shard)
+                || multi.replicas().has_waiting_change(shard)
         })
     };
     workload.has_operator_requests_in_flight() || world.shards.iter().any(|shard| is_behind(shard.shard))

@@ -70,7 +70,7 @@ fn no_leader_violation(world: &World, shard: ShardId, for_ns: Nanos) -> Violatio
 }
 
 fn is_quiet(world: &World) -> bool {
-    world.multi_rafts().all(|(_, multi)| multi.idle_replicas() == multi.shards().count())
+    world.multi_rafts().all(|(_, multi)| multi.idle_replicas() == multi.replicas().shards().count())
 }
 
 /// Returns the shards that a node leads, and whose other voters form a quorum.

@@ -97,10 +97,11 @@ impl ReplicaCheckers {
         let Some(multi) = worker.multi() else { return Ok(()) };
         let elections = self.safety.elections;
         let shards: Vec<ShardId> =
-            if checks_all { multi.shards().collect() } else { worker.turned().to_vec() };
+            if checks_all { multi.replicas().shards().collect() } else { worker.turned().to_vec() };
         for &shard in &shards {
             check_corruption_is_explained(world, node, multi, shard)?;
-            let (Some(raft), Some((applied, hash))) = (multi.raft(shard), state_of(multi, shard)) else {
+            let (Some(raft), Some((applied, hash))) = (multi.replicas().raft(shard), state_of(multi, shard))
+            else {
                 continue;
             };
             if self.safety.is_at_creating_split(shard, applied.index)?
@@ -115,7 +116,7 @@ impl ReplicaCheckers {
             }
             self.safety.observe_raft(id, shard, raft, (applied, hash))?;
             check_one_change_at_a_time(shard, raft)?;
-            if let Some(published_by) = multi.published_by(shard) {
+            if let Some(published_by) = multi.replicas().published_by(shard) {
                 self.ages.observe(id, shard, applied.index, published_by)?;
             }
             let term = raft.hard_state().term;
@@ -139,7 +140,7 @@ impl ReplicaCheckers {
             if hash.is_none() {
                 continue;
             }
-            let Some(descriptor) = multi.descriptor(shard) else { continue };
+            let Some(descriptor) = multi.replicas().descriptor(shard) else { continue };
             if shard != ShardId::META {
                 self.ranges.observe(descriptor)?;
             }
@@ -170,7 +171,11 @@ impl ReplicaCheckers {
         let seen = || CoreReplicas {
             incarnation,
             splits: world.rare_events.splits,
-            replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
+            replicas: multi
+                .replicas()
+                .shards()
+                .filter_map(|shard| Some((shard, multi.replicas().raft(shard)?.id())))
+                .collect(),
         };
         if world.plan.meta == MetaShardMode::Elastic
             && !world.nodes_with_data_loss.contains(&node)
@@ -178,7 +183,8 @@ impl ReplicaCheckers {
         {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
             for shard in world.shard_ids().filter(is_own) {
-                self.moves.observe_replica((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
+                self.moves
+                    .observe_replica((id, incarnation, shard), multi.replicas().raft(shard).map(Raft::id))?;
             }
         }
         Ok(())
@@ -217,7 +223,8 @@ impl ReplicaCheckers {
     ) -> Result<(), Violation> {
         let Some(term) = world.leased_term(node, multi, shard) else { return Ok(()) };
         let (latest, committed) = self.safety.leadership(shard, term);
-        let lacks_entries = multi.state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
+        let lacks_entries =
+            multi.replicas().state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
         if term < latest || lacks_entries {
             let detail = format!(
                 "{} reads {shard} under a lease of term {term}, though {latest} has a leader; \
@@ -237,7 +244,7 @@ impl ReplicaCheckers {
             return self.recovery.forget(id);
         }
         let is_here = |shard: ShardId| {
-            world.multi_rafts().any(|(host, multi)| host.id == id && multi.raft(shard).is_some())
+            world.multi_rafts().any(|(host, multi)| host.id == id && multi.replicas().raft(shard).is_some())
         };
         let was_removed =
             |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
@@ -351,7 +358,7 @@ fn may_have_lost_wal_data(world: &World, node: usize) -> bool {
 
 /// Returns a replica's applied mark, and its state hash unless the state is lost.
 fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
-    let known = multi.state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
+    let known = multi.replicas().state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
     known.or_else(|| Some((multi.status(shard)?.applied, None)))
 }
 
@@ -370,7 +377,7 @@ fn check_no_message_was_rejected(
     core: u16,
     multi: &MultiRaft,
 ) -> Result<(), Violation> {
-    let refused = multi.stats().messages_refused;
+    let refused = multi.outbox().stats().messages_refused;
     if refused > 0 {
         let detail = format!("{id} core {core} rejected {refused} messages from healthy replicas");
         return Err(Violation::new("invalid message", detail));

@@ -86,10 +86,10 @@ pub(crate) fn check_supporters_are_bound(
     shard: ShardId,
 ) -> Result<(), Violation> {
     let is_newest = |raft: &&Raft| checkers.safety.leadership(shard, raft.term()).0 == raft.term();
-    if multi.lease_supports(shard).is_none() {
+    if multi.replicas().lease_supports(shard).is_none() {
         return Ok(());
     }
-    let Some(raft) = multi.raft(shard).filter(is_newest) else { return Ok(()) };
+    let Some(raft) = multi.replicas().raft(shard).filter(is_newest) else { return Ok(()) };
     let local = world.nodes[node].clock.local(world.queue.now());
     let counted = raft
         .confirmed_followers()
@@ -98,7 +98,7 @@ pub(crate) fn check_supporters_are_bound(
         // An older copy of a directory may have forgotten its promise, but its peers reject it.
         let intact =
             world.multi_rafts().filter(|(host, _)| !world.nodes_with_data_loss.contains(&index(host.id)));
-        let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
+        let mut replicas = intact.filter_map(|(_, multi)| multi.replicas().raft(shard));
         if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
             let detail = format!(
                 "{} counts on {id} in term {} of {shard}, but no promise binds it",

@@ -77,7 +77,8 @@ fn keys() -> impl Iterator<Item = Key> {
 }
 
 fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
-    let state = multi.view(shard).filter(|state| shard != ShardId::META && state.range.contains(key))?;
+    let state =
+        multi.replicas().view(shard).filter(|state| shard != ShardId::META && state.range.contains(key))?;
     Some(state.view.get(key).ok()?.map_or(0, |row| row.version))
 }
 
@@ -111,7 +112,7 @@ impl Disaster {
         shard: ShardId,
         key: &Key,
     ) -> Option<u64> {
-        let raft = multi.raft(shard)?;
+        let raft = multi.replicas().raft(shard)?;
         if checkers.safety.members(shard).is_some_and(|members| !members.contains(raft.id())) {
             return None;
         }
@@ -470,14 +471,15 @@ impl Cluster {
 /// descriptors.
 fn newest_applied_version(world: &World, key: &Key) -> u64 {
     let is_removed = |shard, id| {
-        world
-            .multi_rafts()
-            .any(|(_, multi)| multi.descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id)))
+        world.multi_rafts().any(|(_, multi)| {
+            multi.replicas().descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id))
+        })
     };
     let versions = world.multi_rafts().flat_map(|(_, multi)| {
         let members = multi
+            .replicas()
             .shards()
-            .filter(|&shard| multi.raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));
+            .filter(|&shard| multi.replicas().raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));
         members.filter_map(|shard| version_of(multi, shard, key))
     });
     versions.max().unwrap_or(0)

@@ -281,7 +281,9 @@ pub(crate) fn may_lose_a_node(world: &World, checkers: &ReplicaCheckers) -> bool
     let tolerates_a_loss = |shard: ShardId| {
         world.newest_descriptor(shard).is_some_and(|descriptor| {
             let has_replica = |node| {
-                world.multi_rafts().any(|(host, multi)| host.id == node && multi.raft(shard).is_some())
+                world
+                    .multi_rafts()
+                    .any(|(host, multi)| host.id == node && multi.replicas().raft(shard).is_some())
             };
             checkers.safety.members(shard).is_none_or(|members| *members == descriptor.membership())
                 && descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count() >= 3

@@ -54,8 +54,11 @@ impl Merges {
         let map = process.cells.routing_table.map();
         let Some(multi) = worker.multi() else { return Ok(()) };
         let mut changes = Vec::new();
-        let has_state = |shard: &&ShardId| multi.raft(**shard).is_some_and(|raft| raft.commit() > 0);
-        for own in worker.turned().iter().filter(has_state).filter_map(|&shard| multi.descriptor(shard)) {
+        let has_state =
+            |shard: &&ShardId| multi.replicas().raft(**shard).is_some_and(|raft| raft.commit() > 0);
+        for own in
+            worker.turned().iter().filter(has_state).filter_map(|&shard| multi.replicas().descriptor(shard))
+        {
             let is_frozen = multi.service(own.shard) == Some(Service::Frozen);
             if !is_frozen
                 && self.frozen.get(&own.shard).is_some_and(|frozen| own.epoch.range >= frozen.epoch.range)
@@ -147,7 +150,9 @@ impl Merges {
     /// Describes a frozen shard that still has a replica, if there is one.
     pub(crate) fn find_unfinished_merge(&self, world: &World) -> Option<String> {
         let is_there = |shard: &&ShardId| {
-            world.multi_rafts().any(|(node, multi)| !node.is_retired && multi.raft(**shard).is_some())
+            world
+                .multi_rafts()
+                .any(|(node, multi)| !node.is_retired && multi.replicas().raft(**shard).is_some())
         };
         let shard = self.frozen.keys().find(is_there)?;
         Some(format!("{shard} is frozen, but is never removed:\n{}", world.describe(*shard)))
@@ -176,7 +181,7 @@ fn check_rejects_reads(world: &mut World, node: usize, frozen: &Descriptor) -> R
     let now = world.nodes[node].clock.local(world.now());
     let is_served = std::cell::Cell::new(false);
     world.for_each_multi_raft(node, |multi| {
-        if multi.raft(shard).is_some()
+        if multi.replicas().raft(shard).is_some()
             && !matches!(
                 multi.submit_read(now, id, route, query.clone(), Consistency::ANY_AGE),
                 Err(ShardResponse::Rejected(_))

@@ -220,7 +220,7 @@ impl Splits {
         let workers = || process.cores.iter().map(|core| &core.worker);
         let multi_rafts = || workers().filter_map(|worker| worker.multi());
         let status_and_installs =
-            |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
+            |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.outbox().stats().installs));
         for parent in workers().flat_map(|worker| worker.turned()) {
             let Some(committed) = self.committed.get(parent) else { continue };
             let Some((ShardStatus { replica, flushed, .. }, installs)) =

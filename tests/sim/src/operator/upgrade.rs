@@ -35,7 +35,7 @@ impl Upgrade {
         let Some(laggard) = self.laggard else { return Ok(()) };
         let id = world.nodes[laggard].id;
         let leads_meta = world.multi_rafts().any(|(host, multi)| {
-            host.id == id && multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
+            host.id == id && multi.replicas().raft(ShardId::META).is_some_and(|raft| raft.is_leader())
         });
         if leads_meta || world.nodes[laggard].incarnation >= self.starts {
             self.laggard = None;

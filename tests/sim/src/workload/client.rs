@@ -26,6 +26,7 @@ use floe_checker::linearizability::{Action, Operation};
 use floe_checker::random::Random;
 use floe_core::op::{Op, Response};
 use floe_core::routing::routed_request::RoutingKey;
+use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
 use floe_shard::{Consistency, Descriptor, MemberChange, NodeId, Query, ShardId, Versioned};
 use std::collections::BTreeMap;
@@ -203,7 +204,7 @@ impl Clients {
         match &self.clients.get(&client)?.pending.as_ref()?.kind {
             OperationKind::Write { write, command, .. } => Some(match write.effects[..] {
                 [Effect::Put(key)] if self.load.uses_counters => {
-                    (RoutingKey::Key(self.keys.name(key)), *command)
+                    (RoutingKey::Given(Position::At(self.keys.name(key))), *command)
                 }
                 _ => (RoutingKey::Inside, *command),
             }),

@@ -260,7 +260,11 @@ impl Node {
 impl Process {
     /// Returns how many snapshots from leaders its replicas have installed.
     pub fn installs(&self) -> u64 {
-        self.cores.iter().filter_map(|core| core.worker.multi()).map(|multi| multi.stats().installs).sum()
+        self.cores
+            .iter()
+            .filter_map(|core| core.worker.multi())
+            .map(|multi| multi.outbox().stats().installs)
+            .sum()
     }
 
     /// Returns how many bytes its compactions have written.
@@ -271,7 +275,7 @@ impl Process {
     /// Whether the core that owns a shard is running and has no replica of it.
     pub fn has_destroyed(&self, shard: ShardId) -> bool {
         let core = &self.cores[usize::from(shard.core(self.cores.len() as u16))];
-        core.worker.multi().is_some_and(|multi| multi.raft(shard).is_none())
+        core.worker.multi().is_some_and(|multi| multi.replicas().raft(shard).is_none())
     }
 
     /// Creates a new process for a node. The caller must execute the initial effects of its cores.

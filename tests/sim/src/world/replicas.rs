@@ -25,21 +25,24 @@ impl World {
     /// Returns a node's replica of a shard.
     pub(crate) fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
         let id = self.nodes[node].id;
-        self.multi_rafts().filter(|(host, _)| host.id == id).find_map(|(_, multi)| multi.raft(shard))
+        self.multi_rafts()
+            .filter(|(host, _)| host.id == id)
+            .find_map(|(_, multi)| multi.replicas().raft(shard))
     }
 
     /// Returns the current Raft roles of a node's replicas.
     pub(crate) fn roles(&self, node: usize) -> Vec<Role> {
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
         let multi_rafts = cores.filter_map(|core| core.worker.multi());
-        let rafts = multi_rafts.flat_map(|multi| multi.shards().filter_map(|shard| multi.raft(shard)));
+        let rafts = multi_rafts
+            .flat_map(|multi| multi.replicas().shards().filter_map(|shard| multi.replicas().raft(shard)));
         rafts.map(Role::of).collect()
     }
 
     /// Returns the node whose replica currently leads the shard in the highest term.
     pub fn leader(&self, shard: ShardId) -> Option<usize> {
         let leads = |(node, multi): (&Node, &MultiRaft)| {
-            let raft = multi.raft(shard).filter(|raft| raft.is_leader())?;
+            let raft = multi.replicas().raft(shard).filter(|raft| raft.is_leader())?;
             Some((raft.term(), index(node.id)))
         };
         self.multi_rafts().filter_map(leads).max().map(|(_, node)| node)
@@ -54,7 +57,7 @@ impl World {
     /// Counts the entries that the running replicas of these shards lack, up to the given indexes.
     pub(crate) fn entries_missing(&self, backlogs: &[(ShardId, Index)]) -> u64 {
         let missing = |&(shard, last): &(ShardId, Index)| -> u64 {
-            let rafts = self.multi_rafts().filter_map(|(_, multi)| multi.raft(shard));
+            let rafts = self.multi_rafts().filter_map(|(_, multi)| multi.replicas().raft(shard));
             rafts.map(|raft| last.saturating_sub(raft.last_mark().index)).sum()
         };
         backlogs.iter().map(missing).sum()
@@ -68,7 +71,7 @@ impl World {
     }
 
     pub(crate) fn newest_descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
-        let applied = self.multi_rafts().filter_map(|(_, multi)| multi.descriptor(shard));
+        let applied = self.multi_rafts().filter_map(|(_, multi)| multi.replicas().descriptor(shard));
         applied.max_by_key(|descriptor| (descriptor.epoch.membership, descriptor.epoch.range))
     }
 
@@ -76,8 +79,11 @@ impl World {
     /// the core's lease and the one that it has published count, and the lower term is returned.
     pub(crate) fn leased_term(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Option<Term> {
         let local = self.nodes[node].clock.local(self.queue.now());
-        let on_core =
-            multi.readable(shard).and_then(|readable| readable.lease).filter(|lease| local < lease.until);
+        let on_core = multi
+            .replicas()
+            .readable(shard)
+            .and_then(|readable| readable.lease)
+            .filter(|lease| local < lease.until);
         let published = self.nodes[node].process.as_ref()?.cells.leased_term(shard, local);
         on_core.map(|lease| lease.term).into_iter().chain(published).min()
     }
@@ -103,19 +109,21 @@ impl World {
                 || multi.status(shard).is_none_or(|status| status.members.iter().any(is_member))
         };
         let is_included = |multi: &MultiRaft| {
-            multi.raft(shard).is_some_and(|raft| {
+            multi.replicas().raft(shard).is_some_and(|raft| {
                 !descriptor.has_removed(raft.id())
                     || raft.membership().is_voter(raft.id()) && can_be_notified(multi)
             })
         };
         let states = self.multi_rafts().filter(|(_, multi)| is_included(multi));
-        states.filter_map(|(node, multi)| Some((node.id, multi.state_hash(shard)?))).collect()
+        states.filter_map(|(node, multi)| Some((node.id, multi.replicas().state_hash(shard)?))).collect()
     }
 
     pub(crate) fn describe(&self, shard: ShardId) -> String {
         let replicas = self
             .multi_rafts()
-            .filter_map(|(node, multi)| Some((node.id, multi.status(shard)?, multi.raft(shard)?.status())))
+            .filter_map(|(node, multi)| {
+                Some((node.id, multi.status(shard)?, multi.replicas().raft(shard)?.status()))
+            })
             .map(|(node, status, raft)| format!("{node}: {status:?}\n  {raft:?}"));
         replicas.collect::<Vec<_>>().join("\n")
     }

@@ -180,7 +180,7 @@ fn farewell() -> Envelope {
 /// Returns a core that was told to shut down while a write forwarded by its peer is still waiting for the disk.
 fn stopping_core() -> Core {
     let mut core = Core::start(&[ME], ME);
-    while core.worker.multi().is_some_and(|multi| multi.leaders() == 0) {
+    while core.worker.multi().is_some_and(|multi| multi.leadership().leading() == 0) {
         core.turn();
     }
     core.disk.profile.stuck = true;

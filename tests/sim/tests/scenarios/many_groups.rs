@@ -28,7 +28,7 @@ fn idle_replicas(cluster: &Cluster) -> usize {
 
 /// The number of elections that each core has started.
 fn campaigns(cluster: &Cluster) -> Vec<u64> {
-    cluster.world.multi_rafts().map(|(_, multi)| multi.stats().campaigns).collect()
+    cluster.world.multi_rafts().map(|(_, multi)| multi.outbox().stats().campaigns).collect()
 }
 
 /// In a cluster this large, the checkers only examine replicas that have had a turn. This asserts that examining all

@@ -173,7 +173,8 @@ fn learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
         cluster.crash_node(node, Crash::Process, MS);
     }
     let is_gone = |cluster: &mut Cluster| {
-        cluster.world.multi_rafts().filter(|(_, multi)| multi.raft(shard_id).is_some()).count() == 3
+        cluster.world.multi_rafts().filter(|(_, multi)| multi.replicas().raft(shard_id).is_some()).count()
+            == 3
     };
     cluster.run_for(4 * SEC)?;
     assert!(cluster.run_until(10 * SEC, is_gone)?, "the learner is still there");
@@ -199,7 +200,8 @@ fn placement_driver_notifies_a_removed_voter_whose_peers_have_all_left() -> Resu
             cluster.run_for(SEC)?;
         }
         heal_and_check(cluster)?;
-        let replicas = cluster.world.multi_rafts().filter(|(_, multi)| multi.raft(shard_id).is_some());
+        let replicas =
+            cluster.world.multi_rafts().filter(|(_, multi)| multi.replicas().raft(shard_id).is_some());
         assert_eq!(replicas.count(), replicas_at_last, "{meta:?}");
     }
     Ok(())

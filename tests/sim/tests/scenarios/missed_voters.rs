@@ -36,7 +36,10 @@ fn split(cluster: &mut Cluster) -> Result<(), Violation> {
 }
 
 fn third_node_has(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster.world.multi_rafts().any(|(node, multi)| node.id == NodeId(3) && multi.raft(shard).is_some())
+    cluster
+        .world
+        .multi_rafts()
+        .any(|(node, multi)| node.id == NodeId(3) && multi.replicas().raft(shard).is_some())
 }
 
 /// Repeats a change until node 3 has this member state in the registry.

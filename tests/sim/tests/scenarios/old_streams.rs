@@ -48,7 +48,7 @@ fn streams(cluster: &Cluster, node: usize) -> BTreeSet<String> {
 fn replica_id_on(cluster: &Cluster, node: usize) -> Option<u64> {
     let cores = cluster.world.node(node).process.iter().flat_map(|process| &process.cores);
     let mut multi_rafts = cores.filter_map(|core| core.worker.multi());
-    multi_rafts.find_map(|multi| multi.raft(shard(cluster))).map(|raft| raft.id().get())
+    multi_rafts.find_map(|multi| multi.replicas().raft(shard(cluster))).map(|raft| raft.id().get())
 }
 
 /// Returns the node index and the node id of one of the shard's followers.

@@ -200,10 +200,9 @@ fn writes_continue_while_the_leaders_disk_is_stuck() {
         let bound = 3 * cluster.world.plan.election_timeout_ns();
         // Wait for the stuck leader to step down, because any write that it accepted would wait for its disk.
         cluster.run_until(bound, |cluster| {
-            cluster
-                .world
-                .multi_rafts()
-                .all(|(node, multi)| node.id != NodeId(leader as u64 + 1) || multi.leaders() == 0)
+            cluster.world.multi_rafts().all(|(node, multi)| {
+                node.id != NodeId(leader as u64 + 1) || multi.leadership().leading() == 0
+            })
         })?;
         cluster.require_new_writes()?;
         let recovery_ns = cluster.now() - stalled_at;

@@ -113,7 +113,7 @@ fn paged_scan_reads_one_view_and_ends_after_an_error() {
     let rest = Vec::from_iter(rows);
     assert!((60..100).contains(&rest.len()), "a page has up to 100 rows of 12 bytes, not {}", rest.len());
     assert_eq!(rest.last(), Some(&Err(ReadError::SnapshotGone)));
-    assert_matches!(streamed(embedded.scan_range(..))[..], [Err(ReadError::Unavailable(_))]);
+    assert_matches!(streamed(embedded.scan_range(..))[..], [Err(ReadError::Stopped)]);
 }
 
 #[test]

@@ -521,7 +521,8 @@ impl Encoder {
             Response::Done => WireResponse::Done,
             Response::Rejected(rejection) => self.rejection(rejection),
             Response::Unknown(reason) => WireResponse::Unknown { reason: *reason as u8 },
-            Response::Leader(_)
+            Response::Undecided
+            | Response::Leader(_)
             | Response::View(_)
             | Response::Snapshot(_)
             | Response::Checkpoints(_)

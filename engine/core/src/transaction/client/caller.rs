@@ -107,7 +107,7 @@ impl Caller {
                 || self.port.routing_table().map().locate(key).expect("the map covers every key").route();
             // Epoch 0 marks a range that the routing table does not know yet.
             if route().range_epoch == 0 {
-                self.port.look_up(Position::At(key.to_bytes()), deadline).await.outcome()?;
+                self.port.look_up(Position::At(key.to_bytes()), 0, deadline).await.outcome()?;
             }
             let (part_bytes, _) = parts.entry(route()).or_insert((0, key));
             *part_bytes += bytes;
@@ -170,16 +170,19 @@ impl Caller {
         // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
         let mut backoff = Backoff::default();
-        let position = Position::At(primary.to_bytes());
         loop {
             let until = deadline.min(self.port.now() + ATTEMPT_TIMEOUT_NS);
-            let send = |shard: &Descriptor| {
+            let op_for = |shard: &Descriptor| {
                 let plain = probe.encode_plain(shard.epoch.range).expect("the key was validated");
-                let command = stamped(&plain, Some(stamp));
-                self.port.send(Op::Write { shard: shard.shard, command }, until)
+                Op::Write { shard: shard.shard, command: stamped(&plain, Some(stamp)) }
             };
-            match self.port.route_with(&position, until, send, Response::outcome_with_version).await {
-                Ok((_, response)) => return Some(response),
+            match self
+                .port
+                .route(Position::At(primary.to_bytes()), until, op_for)
+                .await
+                .outcome_with_version()
+            {
+                Ok(response) => return Some(response),
                 Err(Response::Rejected(
                     Rejection::Forgotten { .. } | Rejection::Denied { .. } | Rejection::BadCommand { .. },
                 )) => return None,

@@ -270,7 +270,7 @@ impl Reader {
             if sent.is_empty()
                 && let Some((in_gap, _)) = wanted.last()
             {
-                let lookup = port.look_up(Position::of(in_gap, options.reverse), deadline);
+                let lookup = port.look_up(Position::of(in_gap, options.reverse), 0, deadline);
                 lookup.await.outcome().map_err(read_failure)?;
             }
 

@@ -23,7 +23,7 @@
 mod planted;
 
 use super::silent_shards::SilentShards;
-use crate::op::{Outcome, Response};
+use crate::op::{Op, Outcome, Response};
 use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
@@ -252,7 +252,7 @@ impl Resolver {
     ) -> Option<TransactionStatus> {
         match self.send_cleanup(&key, Cleanup::CheckStatus { id, key: key.clone() }, deadline).await {
             Ok(Response::Done) => Some(TransactionStatus::Committed),
-            Ok(Response::ConditionFailed { .. }) => Some(TransactionStatus::Staged),
+            Ok(Response::Undecided) => Some(TransactionStatus::Staged),
             Err(Response::Rejected(Rejection::Aborted)) => Some(TransactionStatus::Aborted),
             _ => None,
         }
@@ -260,11 +260,9 @@ impl Resolver {
 
     async fn send_cleanup(&self, key: &SmallBytes, cleanup: Cleanup, deadline: Nanos) -> Outcome {
         let port = &*self.port;
-        let position = Position::At(key.to_bytes());
         let request = LeaderRequest::Cleanup(cleanup);
-        let send = |shard: &Descriptor| port.send_to_leader(shard.route(), request.clone(), deadline);
-        let (_, response) = port.route(&position, deadline, send).await?;
-        Ok(response)
+        let op_for = |shard: &Descriptor| Op::Leader(shard.route(), request.clone().into());
+        port.route(Position::At(key.to_bytes()), deadline, op_for).await.outcome()
     }
 
     /// Writes or discards the parts, retrying until the deadline. Returns the transactions that may still have a

@@ -87,7 +87,7 @@ impl Port for Node {
     fn routing_table(&self) -> &RoutingTable {
         &self.table
     }
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+    fn look_up(&self, _: Position, _: usize, _: Nanos) -> Wait {
         unreachable!("the table has no gaps")
     }
     fn hold_view(&self, snapshot: u128, state: StateView) -> Option<ViewId> {

@@ -326,7 +326,7 @@ impl Port for ModelCluster {
         &self.table
     }
 
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+    fn look_up(&self, _: Position, _: usize, _: Nanos) -> Wait {
         ready(Response::Done)
     }
 

@@ -22,7 +22,7 @@ impl Leader {
     fn new() -> Self {
         let descriptors = pre_split(&[NodeId(1)], 1, 1);
         let mut multi = MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, ShardConfig::default(), 1, 7);
-        multi.allow_promises(1);
+        multi.replicas_mut().allow_promises(1);
         multi.enable_transaction_shortcuts();
         multi.bootstrap(1, descriptors[0].clone(), Box::new(MemoryStore::new()));
         let mut leader = Self { multi, cells: ReadCells::new(NodeId(1), 1, &descriptors), now: 1 };

@@ -58,7 +58,7 @@ pub(crate) fn reject_proposals(
     multi: &mut MultiRaft,
 ) {
     let disk = config.disk.fill();
-    let is_memory_full = multi.pressure() == Pressure::Full;
+    let is_memory_full = multi.replicas().pressure() == Pressure::Full;
     let is_wal_too_long = wal.bytes_in_use() > log_bytes_max.saturating_mul(WAL_OVERRUN_MAX);
     let reason = if lacks_segments(config, wal) {
         Some(BusyReason::DiskFull)
@@ -85,7 +85,7 @@ fn overrun_pressure(bytes: u64, target_bytes: u64) -> u8 {
 /// Logs when the core becomes too unhealthy to lead, and when it recovers.
 pub(crate) fn report_health(config: &WorkerConfig, multi: &MultiRaft) {
     let CoreAddr { node: NodeId(node), core } = config.me;
-    let health = multi.liveness().health;
+    let health = multi.leadership().liveness().health;
     let unfit = u64::from(health != CoreHealth::Fit);
     let was_unfit = config.metrics.cores_unfit.swap(unfit, Ordering::Relaxed);
     if was_unfit == unfit {
@@ -184,10 +184,10 @@ impl Backpressure {
         };
         multi.free_bases(&wal.bases_due(self.effective_bytes_max));
         multi.maybe_flush_deleted();
-        multi.set_disk_room(config.disk.room_for_snapshots());
+        multi.outbox_mut().set_disk_room(config.disk.room_for_snapshots());
 
         multi.retry_awaiting_room();
-        let pressure = multi.pressure();
+        let pressure = multi.replicas().pressure();
         if pressure > Pressure::None || is_disk_low && now >= self.flush_at {
             self.flush_at = now + LOW_DISK_FLUSH_INTERVAL_NS;
             multi.flush_largest();

@@ -36,7 +36,7 @@ impl ReplayBudget {
         let may_have_shrunk =
             self.bytes > self.bytes_max || self.bytes > reserve_bytes && now >= self.recount_at;
         if has_grown || may_have_shrunk {
-            self.bytes = multi.replay_bytes();
+            self.bytes = multi.replicas().replay_bytes();
             self.counted_at_wal_bytes = wal_bytes;
             self.recount_at = now + RECOUNT_INTERVAL_NS;
         }

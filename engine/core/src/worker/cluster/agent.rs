@@ -87,7 +87,7 @@ impl Agent {
         let cluster_state = cx.config.cluster_state.as_deref();
         if cluster_state.is_none() {
             // Without a cluster state there will never be a meta shard, so nothing should wait for one.
-            cx.multi.note_meta_alive();
+            cx.multi.placement_mut().record_meta_alive();
         }
         let Some(cluster_state) = cluster_state else { return };
         maybe_survey(cluster_state, cx);
@@ -126,7 +126,9 @@ impl Agent {
         }
         let newer: Vec<_> = locked.newer.extract_if(.., |shard, _| cx.config.owns(*shard)).collect();
         if locked.registry.is_some() {
-            cx.multi.prefer_leaders(locked.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
+            cx.multi
+                .leadership_mut()
+                .prefer_leaders(locked.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
         }
         let registry = locked.registry.clone();
         drop(locked);
@@ -139,13 +141,13 @@ impl Agent {
                 if cx.config.owns(ShardId::META) {
                     self.cluster_log.on_registry(cx.config.me.node, &registry, leads_meta_shard(cx.multi));
                 }
-                cx.multi.note_meta_alive();
+                cx.multi.placement_mut().record_meta_alive();
                 self.has_merges = registry.has_merges;
-                cx.multi.set_origin(registry.origin);
+                cx.multi.outbox_mut().set_origin(registry.origin);
                 let moving = registry.moves().map(|order| order.shard).collect();
                 let before = std::mem::replace(&mut self.moving, moving);
                 for &shard in before.difference(&self.moving) {
-                    cx.multi.withdraw_move(shard);
+                    cx.multi.replicas_mut().withdraw_move(shard);
                 }
                 for order in registry.moves() {
                     cx.multi.order_move(cx.now, order);
@@ -170,7 +172,7 @@ impl Agent {
             self.posted = BTreeMap::new();
             self.last_scan = None;
             self.leaderless = Vec::new();
-            self.unscanned = cx.multi.shards().collect();
+            self.unscanned = cx.multi.replicas().shards().collect();
         }
 
         let pause_for = |shards: u64| {
@@ -180,7 +182,7 @@ impl Agent {
             if self.last_scan.is_some_and(|(at, shards)| cx.now < at + pause_for(shards)) {
                 return;
             }
-            let changed = cx.multi.take_changed().into_iter();
+            let changed = cx.multi.replicas_mut().take_changed().into_iter();
             // A snapshot transfer progresses without marking its shard as changed, so always include moving shards.
             let due =
                 BTreeSet::from_iter(changed.chain(self.leaderless.drain(..)).chain(self.moving.clone()));
@@ -195,7 +197,7 @@ impl Agent {
         }
         check_for_splits(cluster_state, &shards, cx);
         let news = self.changed_reports(&shards, cx);
-        let replicas = cx.multi.replica_count() as u64;
+        let replicas = cx.multi.replicas().len() as u64;
         // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.leaderless.is_empty() {
             cx.config.cells.routing_table.request_refresh();
@@ -291,7 +293,7 @@ impl Agent {
             replicas: locked.cores.values().map(|(_, replicas)| replicas).sum(),
             can_split: cluster_state.setup.can_split,
             can_merge: cluster_state.setup.can_merge,
-            has_meta_replica: cx.multi.raft(ShardId::META).is_some(),
+            has_meta_replica: cx.multi.replicas().raft(ShardId::META).is_some(),
             shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
         };
         drop(locked);

@@ -43,7 +43,7 @@ pub(crate) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) ->
 }
 
 pub(crate) fn leads_meta_shard(multi: &MultiRaft) -> bool {
-    multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
+    multi.replicas().raft(ShardId::META).is_some_and(|raft| raft.is_leader())
 }
 
 /// Holds the placement driver while this core leads the meta shard.
@@ -80,7 +80,7 @@ impl DriverHost {
         let status = multi
             .status(ShardId::META)
             .filter(|status| status.is_leader && status.applied.term == status.term)?;
-        let state = multi.view(ShardId::META)?;
+        let state = multi.replicas().view(ShardId::META)?;
         // While another write is in flight, the version condition of a new one would probably fail.
         let may_write = status.applied == status.last;
         let (registry, version) =

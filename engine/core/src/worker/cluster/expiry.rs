@@ -40,7 +40,7 @@ impl ExpiryHost {
     fn reload_rules(&mut self, driver: &PlacementDriver, cx: &Context) -> Option<bool> {
         let status =
             cx.multi.status(ShardId::META).filter(|status| status.is_leader && status.term == driver.term)?;
-        let row = cx.multi.view(ShardId::META)?.view.get(RULES_KEY).ok()?;
+        let row = cx.multi.replicas().view(ShardId::META)?.view.get(RULES_KEY).ok()?;
         if let Some(row) = row.filter(|row| Some(row.version) != self.row_version) {
             self.expiry.on_committed(Rules::decode(&row.value)?);
             self.expiry.review(cx.now, |key| driver.leader_at(key));

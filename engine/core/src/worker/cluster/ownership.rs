@@ -15,7 +15,7 @@ use crate::seam::DisconnectReason;
 /// Destroys the local replica of a shard if the routing table has a newer owner of its start key.
 pub(crate) fn destroy_if_superseded(shard: ShardId, cx: &mut Context) {
     let map = cx.config.cells.routing_table.map();
-    if let Some(owner) = cx.multi.descriptor(shard).and_then(|own| map.locate(&own.range.start)) {
+    if let Some(owner) = cx.multi.replicas().descriptor(shard).and_then(|own| map.locate(&own.range.start)) {
         cx.multi.maybe_leave_if_superseded(shard, owner);
     }
 }
@@ -57,7 +57,7 @@ pub(crate) fn disconnect_if_barred(peer: CoreAddr, cx: &mut Context) -> bool {
 
 /// Stops serving, after this node has learned that a recovery declared it lost.
 pub(crate) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
-    cx.config.cells.close(cx.multi.shards());
+    cx.config.cells.close(cx.multi.replicas().shards());
     cx.config.metrics.change_leaders().clear();
     router.answer_all(cx);
     cx.effects.disconnects.extend(cx.connections.peers().map(|peer| (peer, DisconnectReason::DeclaredLost)));

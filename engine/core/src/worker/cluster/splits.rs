@@ -47,7 +47,7 @@ pub(crate) fn adopt(message: &SplitChildMessage, cx: &mut Context) {
     let Some(half) = message.0.lock().take() else { return };
     let shard = half.shard();
     cx.multi.adopt(cx.now, *half);
-    if cx.multi.raft(shard).is_some() {
+    if cx.multi.replicas().raft(shard).is_some() {
         tracing::debug!(node = cx.config.me.node.0, shard = shard.0, "replica created by a split");
         cx.config.metrics.change_leaders().entry(shard).or_default();
     }
@@ -89,7 +89,8 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, bootstrap: &Bootstrap, cx
 pub(crate) fn check_missed_voters(cluster_state: &ClusterState, cx: &mut Context) {
     let mut locked = cluster_state.locked();
     locked.missed.retain(|&shard, _| {
-        cx.multi.raft(shard).is_none() && cx.config.cells.routing_table.map().successor(shard).is_none()
+        cx.multi.replicas().raft(shard).is_none()
+            && cx.config.cells.routing_table.map().successor(shard).is_none()
     });
     let starts = Vec::from_iter(locked.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
     drop(locked);
@@ -98,9 +99,10 @@ pub(crate) fn check_missed_voters(cluster_state: &ClusterState, cx: &mut Context
     }
     let shards = cx
         .multi
+        .replicas()
         .shards()
         .filter(|&shard| shard != ShardId::META && cx.multi.service(shard) != Some(Service::Held));
-    let ranges = shards.filter_map(|shard| Some(&cx.multi.descriptor(shard)?.range));
+    let ranges = shards.filter_map(|shard| Some(&cx.multi.replicas().descriptor(shard)?.range));
     let covered = shards_starting_in(starts, ranges);
     let mut locked = cluster_state.locked();
     for shard in covered {

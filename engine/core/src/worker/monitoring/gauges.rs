@@ -30,11 +30,11 @@ pub(crate) fn publish_counters(load: &mut LoadWatch, cx: &mut Context) {
     let fill = if lacks_segments(cx.config, cx.wal) { Fill::Full } else { cx.config.disk.fill() };
     set(&metrics.disk_full, fill as u64);
     set(&metrics.log_memory_bytes, cx.multi.log_bytes() as u64);
-    set(&metrics.session_bytes, cx.multi.session_bytes() as u64);
+    set(&metrics.session_bytes, cx.multi.sessions().bytes() as u64);
     let (buffer_bytes, gaps) = cx.multi.watch_stats();
     set(&metrics.watch_buffer_bytes, buffer_bytes);
     set(&metrics.watch_gaps, gaps);
-    let shard = cx.multi.stats();
+    let shard = cx.multi.outbox().stats();
     set(&metrics.proposals, shard.proposals);
     set(&metrics.commits, shard.commits);
     set(&metrics.applied, shard.applied);
@@ -45,7 +45,7 @@ pub(crate) fn publish_counters(load: &mut LoadWatch, cx: &mut Context) {
     set(&metrics.reads, shard.reads);
     set(&metrics.read_rounds, shard.read_rounds);
     set(&metrics.messages_refused, shard.messages_refused);
-    let liveness = cx.multi.liveness();
+    let liveness = cx.multi.leadership().liveness();
     set(&metrics.support_lapses, liveness.lapses);
     set(&metrics.support_epochs, liveness.epochs);
     set(&metrics.groups_retrying, liveness.retrying as u64);

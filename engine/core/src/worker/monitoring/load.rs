@@ -43,17 +43,22 @@ impl LoadWatch {
             return;
         }
         let metrics = &cx.config.metrics;
-        let stats = cx.multi.stats();
+        let stats = cx.multi.outbox().stats();
         let busy_ns = metrics.turn_lengths.read().sum_ns;
         let requests = stats.proposals + stats.reads;
         let load = CoreLoad {
             busy_percent: (100 * (busy_ns - self.busy_ns) / elapsed_ns).min(100) as u8,
             requests_per_second: (requests - self.requests) * SECOND / elapsed_ns,
             log_write_ns: (self.writes >= WRITES_MIN).then(|| self.write_ns / self.writes),
-            round_trips: cx.multi.take_round_trips().map(|(node, ns)| (node.0, ns)).collect(),
+            round_trips: cx
+                .multi
+                .leadership_mut()
+                .take_round_trips()
+                .map(|(node, ns)| (node.0, ns))
+                .collect(),
             hot_shards: cx.multi.hottest().iter().map(|(shard, rate)| (shard.0, *rate)).collect(),
         };
-        let liveness = cx.multi.liveness();
+        let liveness = cx.multi.leadership().liveness();
         let is_fit = liveness.accepts_transfers && liveness.health == CoreHealth::Fit;
         cx.config.node_budgets.loads.lock().insert(cx.config.me.core, (load.clone(), is_fit));
         *metrics.load.lock() = load;

@@ -21,7 +21,7 @@ pub(crate) fn tick_checks(cx: &mut Context) {
         cx.multi.free(unused);
     }
 
-    let differing =
-        checks.count_differing(|shard| cx.config.owns(shard), |shard| cx.multi.raft(shard).is_some());
+    let differing = checks
+        .count_differing(|shard| cx.config.owns(shard), |shard| cx.multi.replicas().raft(shard).is_some());
     set(&metrics.replicas_differing, differing as u64);
 }

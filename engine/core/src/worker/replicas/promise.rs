@@ -47,7 +47,7 @@ impl DurablePromise {
         wal: &mut Wal,
         multi: &mut MultiRaft,
     ) -> Self {
-        multi.owe_promises(found.promise_ns);
+        multi.replicas_mut().owe_promises(found.promise_ns);
         // A stream without frames gets the record even if there is no promise, so that its loss can be detected.
         let own = found.own.as_ref().filter(|own| own.frames > 0).map(|own| own.promise_ns);
         let logged_ns = wanted_ns.max(found.promise_ns);
@@ -81,7 +81,7 @@ impl DurablePromise {
             self.logged_ns
         );
         self.allowed_ns = ns;
-        multi.allow_promises(ns);
+        multi.replicas_mut().allow_promises(ns);
     }
 
     /// Allows a longer promise once its record is durable, and lowers the record once the old promises have

@@ -33,7 +33,7 @@ pub(crate) fn hold_view(shard: ShardId, resumed: PauseView, cx: &mut Context) ->
     let span = state.range.clone().into();
     let number = match checkpoint {
         None => {
-            let footprint = cx.multi.footprint(shard).unwrap_or_default();
+            let footprint = cx.multi.replicas().footprint(shard).unwrap_or_default();
             let number = views.hold_for_snapshot(cx.now, snapshot, shard, state, footprint);
             number.ok_or(Response::busy(BusyReason::Views))?
         }
@@ -66,7 +66,7 @@ pub(crate) fn tick_transactions(router: &Router, cx: &mut Context) {
         cx.now + margin_ns >= pending.deadline
     };
     let is_deadline_near = router.requests().earliest() <= cx.now + FORWARDED_MARGIN_NS;
-    if is_deadline_near || multi.blocked_requests() <= len_limit(ALWAYS_EXAMINED_MAX) {
+    if is_deadline_near || multi.outbox().blocked_requests() <= len_limit(ALWAYS_EXAMINED_MAX) {
         multi.reject_blocked(|id| router.requests().get(id).is_none_or(is_late));
     }
 
@@ -84,14 +84,14 @@ pub(crate) fn tick_transactions(router: &Router, cx: &mut Context) {
     let metrics = &config.metrics;
     let stats = multi.lock_stats();
     let map = config.cells.routing_table.map();
-    metrics.transaction_conflicts.fetch_add(multi.take_conflicts(), Relaxed);
-    set(&metrics.transaction_retries, multi.transaction_retries());
+    metrics.transaction_conflicts.fetch_add(multi.outbox_mut().take_conflicts(), Relaxed);
+    set(&metrics.transaction_retries, multi.outbox().transaction_retries());
     *metrics.contended_keys.lock() =
         multi.contended_keys().into_iter().map(|(key, waits)| ContendedKey { key, waits }).collect();
     set(&metrics.prepared_parts, stats.parts as u64);
     set(&metrics.lock_table_bytes, stats.table_bytes as u64);
     set(&metrics.oldest_lock_age_milliseconds, stats.oldest_ns / MS);
-    set(&metrics.requests_blocked, multi.blocked_requests() as u64);
+    set(&metrics.requests_blocked, multi.outbox().blocked_requests() as u64);
     *metrics.locked_keys.lock() = Vec::from_iter(stats.overdue.into_iter().map(|lock| LockedKey {
         key: lock.key,
         shard: lock.shard.0,
@@ -107,7 +107,8 @@ pub(crate) fn tick_snapshots(cx: &Context) -> Nanos {
     let mut snapshots = cx.config.cells.views.snapshots.lock();
     // A replica that no longer exists shares no memory with its views, so its footprint is empty.
     snapshots.charge(|shard| {
-        (shard.core(config.cores) == config.me.core).then(|| cx.multi.footprint(shard).unwrap_or_default())
+        (shard.core(config.cores) == config.me.core)
+            .then(|| cx.multi.replicas().footprint(shard).unwrap_or_default())
     });
     if config.me.core == 0 {
         snapshots.expire(cx.now, config.disk.fill() > Fill::Sufficient);

@@ -46,7 +46,7 @@ pub(crate) fn open(
     }
     config.cells.keep_unread_views(config.shortcuts.unread_views_max);
     // Requests that wait for one locked key must not use up all the core's request slots.
-    multi.limit_blocked(config.requests_max / 2);
+    multi.outbox_mut().limit_blocked(config.requests_max / 2);
     let promise =
         DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
     let report = report(record, &found);
@@ -57,7 +57,7 @@ pub(crate) fn open(
         if own.is_none_or(|&own| own < lowest_replica) {
             wal.append(Record::ShardTombstone { shard, lowest_replica });
         }
-        multi.forbid(shard, lowest_replica);
+        multi.placement_mut().forbid(shard, lowest_replica);
     }
 
     let known: std::collections::BTreeSet<ShardId> =
@@ -82,7 +82,7 @@ pub(crate) fn open(
     config
         .metrics
         .change_leaders()
-        .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
+        .extend(multi.replicas().shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
     effects.events.push(Event::Started(report));
     Ok((wal, multi, promise))
 }

@@ -88,16 +88,6 @@ fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     assert_eq!(*answer, Response::Rejected(Rejection::Unavailable { reason: full().to_string() }));
 }
 
-#[test]
-fn rejection_by_a_stopping_node_stays_retryable() {
-    let mut table = table_with_sent(boxed_op(WRITE));
-    let id = table.requests.ids_of(|_| true)[0];
-    let stopped = Response::Rejected(Rejection::Unavailable { reason: NODE_STOPPED.into() });
-    assert!(table.on_answer(0, id, stopped).is_none());
-    let retryable = Rejection::Unavailable { reason: "the node has shut down".into() };
-    assert_eq!(table.requests.get(id).unwrap().rejection, Some(retryable.into()));
-}
-
 /// Delivers a plain response to the table's only request on connection `link_id`, and returns the calls that it
 /// completes.
 fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainResponse) -> Vec<CallResult> {

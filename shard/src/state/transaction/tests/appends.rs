@@ -27,7 +27,7 @@ fn append_waits_for_lock_on_prefix_and_uses_version_of_its_entry() {
     let Some(ShardResponse::Written { version }) = leader.answer(appended) else {
         panic!("the append is still waiting")
     };
-    let view = leader.multi.view(SHARD).unwrap().view;
+    let view = leader.multi.replicas().view(SHARD).unwrap().view;
     let value_at = |position| view.get(&[b"q", &version.to_be_bytes()[..], &[0, position]].concat()).unwrap();
     assert_eq!([0, 1].map(|at| value_at(at).unwrap().value), ["first", "second"]);
 }

@@ -56,7 +56,7 @@ fn queue_consumers_wait_for_lower_tickets_while_producers_proceed() {
 #[test]
 fn queued_claims_of_dead_client_expire_together() {
     let mut leader = Leader::new();
-    leader.multi.limit_blocked(100);
+    leader.multi.outbox_mut().limit_blocked(100);
     for number in 1..50 {
         leader.read(Some(number), all());
     }

@@ -95,7 +95,7 @@ fn view_note_covers_only_rows_and_deletes_older_than_50_ms() {
     assert_eq!(leader.multi.view_note(SHARD), None, "without a history, deletes are not tracked");
     leader.get("old", true);
     let covered_by_note = |leader: &Leader| {
-        let view = leader.multi.view(SHARD).unwrap().view;
+        let view = leader.multi.replicas().view(SHARD).unwrap().view;
         let note = leader.multi.view_note(SHARD).unwrap();
         let version_of = |key: &str| view.get(key.as_bytes()).unwrap().map(|row| row.version);
         ["old", "new", "absent"].map(|key| note.unchanged_since(version_of(key)).is_some())
@@ -118,7 +118,7 @@ fn view_note_gives_older_rows_a_higher_age_but_stays_below_the_true_one() {
         leader.run_for(SECOND / 2);
         began
     });
-    let view = leader.multi.view(SHARD).unwrap().view;
+    let view = leader.multi.replicas().view(SHARD).unwrap().view;
     let note = leader.multi.view_note(SHARD).unwrap();
     for (key, written_at) in keys.into_iter().zip(written_at) {
         let version = view.get(key.as_bytes()).unwrap().map(|row| row.version);

@@ -8,7 +8,7 @@ fn failing_release() -> Part {
 }
 
 fn lease_version(leader: &Leader) -> u64 {
-    leader.multi.view(SHARD).unwrap().view.get(b"lease").unwrap().unwrap().version
+    leader.multi.replicas().view(SHARD).unwrap().view.get(b"lease").unwrap().unwrap().version
 }
 
 /// A stored step of command version 5 writes the row, and all replicas must agree on its version.

@@ -22,7 +22,7 @@ struct Contenders {
 impl Contenders {
     fn new(span: Span) -> Self {
         let mut leader = Leader::new();
-        leader.multi.limit_blocked(usize::MAX);
+        leader.multi.outbox_mut().limit_blocked(usize::MAX);
         Self { leader, span, reads: BTreeMap::new(), calls: 0, served: Vec::new() }
     }
 
@@ -167,7 +167,7 @@ fn plain_put_waits_only_for_calls_that_queued_before_it() {
 #[test]
 fn full_queue_rejects_highest_ticket_and_readmits_probed_call() {
     let mut contenders = Contenders::on_hot_key();
-    contenders.leader.multi.limit_blocked(2);
+    contenders.leader.multi.outbox_mut().limit_blocked(2);
     let [.., beyond] = [(); 4].map(|()| contenders.join());
     assert_eq!(contenders.turn(0).len(), 1);
     assert_eq!(contenders.leader.answers.remove(&beyond), Some(BUSY));
@@ -202,7 +202,7 @@ fn long_queue_of_dead_client_expires_within_three_seconds() {
     let waiting = contenders.leader.submit(put("hot", ""));
     contenders.leader.run_for(3 * SECOND);
     assert!(is_written(contenders.leader.answer(waiting)));
-    assert_eq!(contenders.leader.multi.blocked_requests(), 0);
+    assert_eq!(contenders.leader.multi.outbox().blocked_requests(), 0);
 }
 
 #[test]
@@ -211,8 +211,8 @@ fn leave_removes_waiting_request_from_queue() {
     contenders.join();
     contenders.join();
     contenders.turn(0);
-    assert_eq!(contenders.leader.multi.blocked_requests(), 1);
+    assert_eq!(contenders.leader.multi.outbox().blocked_requests(), 1);
     contenders.submit(LeaderRequest::Leave(ticket(2)));
     contenders.turn(0);
-    assert_eq!(contenders.leader.multi.blocked_requests(), 0);
+    assert_eq!(contenders.leader.multi.outbox().blocked_requests(), 0);
 }

@@ -126,7 +126,7 @@ fn only_committed_staged_parts_share_one_resolve_entry() {
     leader.run_for(SECOND / 100);
     assert!(requests.into_iter().all(|request| is_written(leader.answer(request))));
 
-    let view = leader.multi.view(SHARD).unwrap().view;
+    let view = leader.multi.replicas().view(SHARD).unwrap().view;
     let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|key| view.get(key).unwrap().map(|row| row.version));
     assert!(a.is_some() && a == c && b.is_none() && d.is_some() && d != a, "{:?}", [a, b, c, d]);
     assert!(is_written(leader.status(3, "c")), "each part leaves its receipt");

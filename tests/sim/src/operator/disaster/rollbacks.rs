@@ -117,6 +117,7 @@ impl Disaster {
             releases.retain(|&(shard, range_epoch), &mut version| {
                 let is_released = multi.service(shard) == Some(Service::Serving)
                     && multi
+                        .replicas()
                         .descriptor(shard)
                         .is_some_and(|descriptor| descriptor.epoch.range == range_epoch);
                 let Some(state) = is_released.then(|| multi.rows(shard)).flatten() else { return true };

@@ -26,7 +26,8 @@ impl Elastic {
         let misplaced = world.shard_ids().find(|&shard| {
             let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { world.plan.voters };
             let places = world.newest_descriptor(shard).map_or_default(|descriptor| &*descriptor.replicas);
-            let found = world.multi_rafts().filter(|(_, multi)| multi.raft(shard).is_some()).count();
+            let found =
+                world.multi_rafts().filter(|(_, multi)| multi.replicas().raft(shard).is_some()).count();
             (places.len(), found) != (wanted, wanted)
                 || places
                     .iter()

@@ -31,7 +31,13 @@ fn raise_timeouts(tuning: &mut CoreTuning) {
 }
 
 fn raft(cluster: &Cluster, node: usize) -> &Raft {
-    cluster.world.nodes[node].process.as_ref().unwrap().cores[0].worker.multi().unwrap().raft(SHARD).unwrap()
+    cluster.world.nodes[node].process.as_ref().unwrap().cores[0]
+        .worker
+        .multi()
+        .unwrap()
+        .replicas()
+        .raft(SHARD)
+        .unwrap()
 }
 
 fn lease_left(cluster: &Cluster, node: usize) -> Nanos {

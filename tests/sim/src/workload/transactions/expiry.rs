@@ -114,7 +114,7 @@ fn request_ttl_rule(world: &mut World, ttl_ns: Option<Nanos>) {
     if world.disaster_phase.has_begun {
         let survivors =
             world.multi_rafts().filter(|(node, _)| !world.disaster_phase.returned.contains(&index(node.id)));
-        let metas = survivors.filter_map(|(_, multi)| multi.view(ShardId::META));
+        let metas = survivors.filter_map(|(_, multi)| multi.replicas().view(ShardId::META));
         let stored = metas.filter_map(|meta| Rules::decode(&meta.view.get(b"ttl/rules").ok()??.value));
         let rules = stored.max_by_key(|rules| rules.version).unwrap_or_default();
         if rules.all.is_empty() == ttl_ns.is_none() {

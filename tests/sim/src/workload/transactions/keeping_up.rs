@@ -81,7 +81,7 @@ impl Consumer {
 /// Sends an op to the key's shard, and ignores the outcome.
 async fn send(port: &dyn Port, key: &Bytes, op: impl Fn(&Descriptor) -> Op) {
     let deadline = port.now() + SEC;
-    _ = port.route(&Position::At(key.clone()), deadline, |shard| port.send(op(shard), deadline)).await;
+    port.route(Position::At(key.clone()), deadline, op).await;
 }
 
 async fn write(port: &dyn Port, key: &Bytes, batch: &WriteBatch) {

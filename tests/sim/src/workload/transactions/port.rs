@@ -332,7 +332,7 @@ impl Port for SimPort {
         &self.cells.routing_table
     }
 
-    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+    fn look_up(&self, _: Position, _: usize, _: Nanos) -> Wait {
         self.sleep(0)
     }
 
