@@ -6,6 +6,7 @@
 pub mod authority;
 pub mod config_file;
 pub mod help;
+pub mod json;
 pub mod records;
 pub mod rows;
 #[allow(unsafe_code, reason = "the standard library can't wait for a signal")]

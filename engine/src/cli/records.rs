@@ -3,6 +3,7 @@
 //! Each record comes with the position that follows it, including a checksum of all input so far. `floe import`
 //! saves that position, so that it can resume there and detect whether the file has changed.
 
+use super::json;
 use crc_fast::{CrcAlgorithm, Digest};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use floe_shard::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -223,30 +224,38 @@ impl<R: BufRead> Records<R> {
 
     /// Reads a JSON value and the delimiters before it. Returns the value's start and end offsets in `text`.
     fn read_value(&mut self) -> Result<Option<(usize, usize)>, String> {
-        let mut scanner = JsonScanner { is_in_array: self.is_in_array, ..JsonScanner::default() };
+        let line = self.lines + 1;
+        let unterminated =
+            || format!("the JSON that continues in line {line} is unterminated: is the file truncated?");
         loop {
-            let bytes = self.reader.fill_buf().map_err(unreadable)?;
-            if bytes.is_empty() {
-                return match scanner.from {
-                    None if !scanner.is_in_array => Ok(None),
-                    Some(from) if !scanner.is_in_array && scanner.depth == 0 && !scanner.is_in_string => {
-                        Ok(Some((from, self.text.len())))
-                    }
-                    _ => Err(format!(
-                        "the JSON that continues in line {} is unterminated: is the file truncated?",
-                        self.lines + 1
-                    )),
-                };
+            let Some(&byte) = self.reader.fill_buf().map_err(unreadable)?.first() else {
+                return if self.is_in_array { Err(unterminated()) } else { Ok(None) };
+            };
+            match byte {
+                b'[' | b']' if self.is_in_array == (byte == b']') => self.is_in_array = !self.is_in_array,
+                b',' | b' ' | b'\t' | b'\r' | b'\n' => {}
+                _ => break,
             }
-            let end = bytes.iter().position(|&byte| scanner.ends_with(byte)).map(|at| at + 1);
-            let taken = end.unwrap_or(bytes.len());
-            self.text.extend_from_slice(&bytes[..taken]);
-            self.reader.consume(taken);
-            if end.is_some() {
-                self.is_in_array = scanner.is_in_array;
-                return Ok(scanner.from.map(|from| (from, scanner.to)));
-            }
+            self.text.push(byte);
+            self.reader.consume(1);
             self.check_len()?;
+        }
+
+        let from = self.text.len();
+        let copied = json::copy_value(&mut self.reader, |byte| {
+            self.text.push(byte);
+            (self.text.len() < RECORD_BYTES_MAX).ok_or_else(|| std::io::ErrorKind::FileTooLarge.into())
+        });
+        self.check_len()?;
+        match copied {
+            Ok(()) => Ok(Some((from, self.text.len()))),
+            Err(error) if error.is_io() => Err(unreadable(error.into())),
+            Err(error) if error.is_eof() => Err(unterminated()),
+            Err(error) => Err(format!(
+                "line {} is not valid JSON: {}",
+                line + lines(&self.text),
+                json::describe(&error)
+            )),
         }
     }
 }
@@ -407,59 +416,6 @@ impl Cells {
         {
             *last -= 1;
         }
-    }
-}
-
-/// Finds the start and end of a JSON value without validating it. Validation happens when the value is parsed.
-#[derive(Default)]
-struct JsonScanner {
-    is_in_array: bool,
-    at: usize,
-    from: Option<usize>,
-    to: usize,
-    depth: usize,
-    is_in_string: bool,
-    is_escaped: bool,
-}
-
-impl JsonScanner {
-    /// Consumes one byte, and returns whether the value ends with it or just before it.
-    fn ends_with(&mut self, byte: u8) -> bool {
-        self.at += 1;
-        if self.is_in_string {
-            self.is_in_string = self.is_escaped || byte != b'"';
-            self.is_escaped = !self.is_escaped && byte == b'\\';
-            return false;
-        }
-
-        if self.from.is_none() {
-            match byte {
-                b',' => return false,
-                _ if byte.is_ascii_whitespace() => return false,
-                b'[' | b']' if self.is_in_array == (byte == b']') => {
-                    self.is_in_array = !self.is_in_array;
-                    return false;
-                }
-                _ => self.from = Some(self.at - 1),
-            }
-        }
-
-        match byte {
-            b'"' => self.is_in_string = true,
-            b'{' | b'[' => self.depth += 1,
-            b'}' | b']' if self.depth > 0 => {
-                self.depth -= 1;
-                self.to = self.at;
-                return self.depth == 0;
-            }
-            b']' | b',' | b' ' | b'\t' | b'\r' | b'\n' if self.depth == 0 => {
-                self.is_in_array &= byte != b']';
-                self.to = self.at - 1;
-                return true;
-            }
-            _ => {}
-        }
-        false
     }
 }
 

@@ -8,61 +8,18 @@
 //! --rows .          {"a": A, "b": B}                    becomes   [{"key":"a","value": A},{"key":"b","value": B}]
 //! ```
 
-use std::io::{self, BufRead, ErrorKind, Read};
+use floe::cli::json;
+use floe::cli::records::RECORD_BYTES_MAX;
+use std::io::{self, BufRead, Cursor, ErrorKind, Read};
 
-/// A name is cut off after this many bytes, because none that long is looked for.
-const NAME_BYTES_MAX: usize = 1024;
 /// The hint considers only this many fields of a document.
 const HINT_FIELDS_MAX: usize = 4096;
-/// The input is converted in pieces of this size, because the result may be several times as long.
-const PIECE_BYTES: usize = 64 << 10;
 
-/// Follows the structure of JSON without validating it.
-#[derive(Default)]
-struct Lexer {
-    /// The number of open arrays and objects.
-    depth: usize,
-    is_in_string: bool,
-    is_escaped: bool,
-    /// The last string, without its quotes.
-    string: Vec<u8>,
-}
-
-impl Lexer {
-    /// Consumes a byte. Returns whether it is neither whitespace nor the rest of a string that has begun.
-    fn is_token(&mut self, byte: u8) -> bool {
-        if self.is_in_string {
-            self.is_in_string = self.is_escaped || byte != b'"';
-            self.is_escaped = !self.is_escaped && byte == b'\\';
-            if self.is_in_string && self.string.len() < NAME_BYTES_MAX {
-                self.string.push(byte);
-            }
-            return false;
-        }
-        match byte {
-            b'"' => {
-                self.is_in_string = true;
-                self.string.clear();
-            }
-            b'{' | b'[' => self.depth += 1,
-            b'}' | b']' => self.depth = self.depth.saturating_sub(1),
-            _ => {}
-        }
-        !byte.is_ascii_whitespace()
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ScannerState {
-    /// Looking for the next name of the path.
-    Searching,
-    /// The next token begins a value on the path.
-    BeforeValue,
-    InArray,
-    /// In an object of rows, before the name of one.
-    BeforeName,
-    /// In an object of rows, after the start of one.
-    InMember,
+/// What holds the rows.
+#[derive(Clone, Copy)]
+enum Container {
+    Array,
+    Object,
 }
 
 /// A reader of the rows in one field of a JSON document, or of each of a sequence of documents.
@@ -70,84 +27,119 @@ pub struct NestedRows<R> {
     text: R,
     field: String,
     path: Vec<String>,
-    lexer: Lexer,
-    state: ScannerState,
     /// How many objects on the path are open, beginning with the document.
     entered: usize,
+    rows: Option<Container>,
     has_found: bool,
-    out: Vec<u8>,
-    /// The number of bytes of `out` that have been consumed.
-    at: usize,
+    out: Cursor<Vec<u8>>,
 }
 
 impl<R: BufRead> NestedRows<R> {
     pub fn new(text: R, field: &str) -> Self {
+        let path = field.split('.').filter(|name| !name.is_empty()).map(Into::into).collect();
         Self {
             text,
             field: field.into(),
-            path: field.split('.').filter(|name| !name.is_empty()).map(Into::into).collect(),
-            lexer: Lexer::default(),
-            state: ScannerState::BeforeValue,
+            path,
             entered: 0,
+            rows: None,
             has_found: false,
-            out: Vec::new(),
-            at: 0,
+            out: Cursor::default(),
         }
     }
 
-    fn convert(&mut self, byte: u8) -> io::Result<()> {
-        // The depth that the byte is at, if it is not a bracket.
-        let depth = self.lexer.depth;
-        let is_token = self.lexer.is_token(byte);
-        let is_in_rows = !matches!(self.state, ScannerState::Searching | ScannerState::BeforeValue);
-        if !is_token || is_in_rows && depth > self.entered + 1 {
-            if is_in_rows || byte == b'\n' {
-                self.out.push(byte);
+    /// Skips whitespace, which is kept only if `is_kept` or if it is a line feed. Returns the byte after it.
+    fn peek(&mut self, is_kept: bool) -> io::Result<Option<u8>> {
+        loop {
+            match self.text.fill_buf()?.first().copied() {
+                Some(byte) if byte.is_ascii_whitespace() => {
+                    self.out.get_mut().extend((is_kept || byte == b'\n').then_some(byte));
+                    self.text.consume(1);
+                }
+                next => return Ok(next),
             }
-            return Ok(());
         }
+    }
 
+    /// Moves the next value to the output if `is_kept`, and otherwise only its line feeds.
+    fn take_value(&mut self, is_kept: bool) -> io::Result<()> {
+        self.peek(is_kept)?;
+        let out = self.out.get_mut();
+        let copied = json::copy_value(&mut self.text, |byte| {
+            out.extend((is_kept || byte == b'\n').then_some(byte));
+            (out.len() < RECORD_BYTES_MAX)
+                .ok_or_else(|| io::Error::other("a row is longer than any row can be"))
+        });
+        copied.map_err(|error| match error.classify() {
+            serde_json::error::Category::Io => error.into(),
+            serde_json::error::Category::Eof => self.error("is in JSON that ends too early"),
+            _ => self.error(&format!("is in invalid JSON: {}", json::describe(&error))),
+        })
+    }
+
+    /// Takes the name of an object's member and the colon after it. Returns the name with its quotes.
+    fn take_name(&mut self) -> io::Result<Vec<u8>> {
+        let from = self.out.get_ref().len();
+        self.take_value(true)?;
+        let name = self.out.get_mut().split_off(from);
+        (self.peek(false)? == Some(b':')).ok_or_else(|| self.error("is in invalid JSON: expected `:`"))?;
+        self.text.consume(1);
+        Ok(name)
+    }
+
+    /// Opens the next value on the path.
+    fn enter(&mut self) -> io::Result<()> {
         let is_at_rows = self.entered == self.path.len();
-        let (out, state): (&[u8], _) = match (self.state, byte) {
-            (ScannerState::BeforeValue, b'[') if is_at_rows => (b"[", ScannerState::InArray),
-            (ScannerState::BeforeValue, b'{') if is_at_rows => (b"[", ScannerState::BeforeName),
-            (ScannerState::BeforeValue, b'{') => {
-                self.entered += 1;
-                (b"", ScannerState::Searching)
-            }
-            (ScannerState::BeforeValue, _) => {
-                return Err(self.error("is not an array or an object within objects"));
-            }
-            (ScannerState::Searching, b':') if depth == self.entered && self.is_next_name() => {
-                (b"", ScannerState::BeforeValue)
-            }
-            (ScannerState::Searching, b'}') if depth == self.entered => {
-                self.entered -= 1;
-                (b"", self.state_after_value())
-            }
-            (ScannerState::Searching, _) => (b"", ScannerState::Searching),
-            (ScannerState::InArray, b']') | (ScannerState::BeforeName, b'}') => {
-                (b"]", self.state_after_value())
-            }
-            (ScannerState::BeforeName, b'"') => (b"{\"key\":\"", ScannerState::InMember),
-            (ScannerState::InMember, b':') => (b",\"value\":", ScannerState::InMember),
-            (ScannerState::InMember, b',') => (b"},", ScannerState::BeforeName),
-            (ScannerState::InMember, b'}') => (b"}]", self.state_after_value()),
-            (state, _) => (&[byte], state),
-        };
-        self.has_found |= is_in_rows;
-        self.out.extend_from_slice(out);
-        self.state = state;
+        match self.peek(false)? {
+            Some(b'[') if is_at_rows => self.rows = Some(Container::Array),
+            Some(b'{') if is_at_rows => self.rows = Some(Container::Object),
+            Some(b'{') => self.entered += 1,
+            _ => return Err(self.error("is not an array or an object within objects")),
+        }
+        self.text.consume(1);
+        self.has_found |= is_at_rows;
+        self.out.get_mut().extend(is_at_rows.then_some(b'['));
         Ok(())
     }
 
-    fn is_next_name(&self) -> bool {
-        self.path[self.entered - 1].as_bytes() == self.lexer.string
-    }
-
-    /// The state after an object on the path or the rows have ended. Another document may follow.
-    fn state_after_value(&self) -> ScannerState {
-        if self.entered == 0 { ScannerState::BeforeValue } else { ScannerState::Searching }
+    /// Converts one bracket, comma, row or other member. Returns false at the end of the input.
+    fn advance(&mut self) -> io::Result<bool> {
+        let is_in_document = self.entered > 0 || self.rows.is_some();
+        match (self.peek(self.rows.is_some())?, self.rows) {
+            (None, _) if is_in_document => return Err(self.error("is in JSON that ends too early")),
+            (None, _) if !self.has_found => return Err(self.error("is not in the document")),
+            (None, _) => return Ok(!self.out.get_ref().is_empty()),
+            _ if !is_in_document => self.enter()?,
+            (Some(b','), rows) => {
+                self.text.consume(1);
+                self.out.get_mut().extend(rows.map(|_| b','));
+            }
+            (Some(b']'), Some(Container::Array)) | (Some(b'}'), Some(Container::Object)) => {
+                self.text.consume(1);
+                self.out.get_mut().push(b']');
+                self.rows = None;
+            }
+            (Some(b'}'), None) => {
+                self.text.consume(1);
+                self.entered -= 1;
+            }
+            (_, Some(Container::Array)) => self.take_value(true)?,
+            (_, Some(Container::Object)) => {
+                let name = self.take_name()?;
+                self.out.get_mut().extend([b"{\"key\":", &name[..], b",\"value\":"].concat());
+                self.take_value(true)?;
+                self.out.get_mut().push(b'}');
+            }
+            (_, None) => {
+                let name = serde_json::from_slice::<String>(&self.take_name()?);
+                if name.is_ok_and(|name| name == self.path[self.entered - 1]) {
+                    self.enter()?
+                } else {
+                    self.take_value(false)?
+                }
+            }
+        }
+        Ok(true)
     }
 
     fn error(&self, what: &str) -> io::Error {
@@ -157,61 +149,47 @@ impl<R: BufRead> NestedRows<R> {
 
 impl<R: BufRead> Read for NestedRows<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.out.len() {
-            self.out.clear();
-            self.at = 0;
-            let bytes = self.text.fill_buf()?;
-            let bytes = bytes[..bytes.len().min(PIECE_BYTES)].to_vec();
-            self.text.consume(bytes.len());
-            if bytes.is_empty() {
-                if self.lexer.depth > 0 {
-                    return Err(self.error("is in JSON that ends too early"));
-                }
-                if !self.has_found {
-                    return Err(self.error("is not in the document"));
-                }
-                return Ok(0);
-            }
-            for byte in bytes {
-                self.convert(byte)?;
+        while self.out.fill_buf()?.is_empty() {
+            self.out.get_mut().clear();
+            self.out.set_position(0);
+            if !self.advance()? {
+                break;
             }
         }
-        let len = into.len().min(self.out.len() - self.at);
-        into[..len].copy_from_slice(&self.out[self.at..][..len]);
-        self.at += len;
-        Ok(len)
+        self.out.read(into)
     }
 }
 
 /// Returns advice if `head` is the beginning of a JSON object that seems to contain rows.
 pub fn hint(head: &[u8]) -> Option<String> {
-    head.trim_ascii_start().strip_prefix(b"{")?;
-    // For each field of the document, its name and the first tokens of its value.
-    let mut fields: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut lexer = Lexer::default();
-    for &byte in head {
-        if !lexer.is_token(byte) {
-            continue;
+    let mut document = NestedRows::new(head.trim_ascii_start().strip_prefix(b"{")?, "");
+    // For each field of the document, its name and its value, which the end of `head` may cut off.
+    let mut fields = Vec::new();
+    while fields.len() < HINT_FIELDS_MAX
+        && document.peek(false).ok()? == Some(b'"')
+        && let Ok(Ok(name)) = document.take_name().map(|name| serde_json::from_slice::<String>(&name))
+    {
+        fields.push((name, document.text.trim_ascii_start()));
+        if document.take_value(false).is_err() || document.peek(false).ok()? != Some(b',') {
+            break;
         }
-        match fields.last_mut() {
-            _ if lexer.depth == 0 => break,
-            _ if lexer.depth == 1 && byte == b':' => {
-                if fields.len() == HINT_FIELDS_MAX {
-                    break;
-                }
-                fields.push((String::from_utf8_lossy(&lexer.string).into(), Vec::new()));
-            }
-            Some((_, tokens)) if tokens.len() < 4 => tokens.push(byte),
-            _ => {}
-        }
+        document.text.consume(1);
     }
 
-    let first_with = |start: &[u8]| {
-        fields.iter().find(|(_, tokens)| tokens.starts_with(start)).map(|(name, _)| name.as_str())
+    let first_with = |outer: &[u8], inner: &[u8]| {
+        let begins_so = |value: &[u8]| {
+            let rest = value.strip_prefix(outer)?;
+            // In an object, skip the first name.
+            let rest = if outer == b"{" { rest.splitn(2, |byte| *byte == b':').nth(1)? } else { rest };
+            Some(rest.trim_ascii_start().starts_with(inner))
+        };
+        fields.iter().find(|(_, value)| begins_so(value) == Some(true)).map(|(name, _)| name.as_str())
     };
-    let is_keyed = fields.len() > 1 && fields.iter().all(|(_, tokens)| tokens.starts_with(b"{"));
-    let field =
-        first_with(b"[{").or(is_keyed.then_some(".")).or(first_with(b"[[")).or(first_with(b"{\":{"))?;
+    let is_keyed = fields.len() > 1 && fields.iter().all(|(_, value)| value.starts_with(b"{"));
+    let field = first_with(b"[", b"{")
+        .or(is_keyed.then_some("."))
+        .or(first_with(b"[", b"["))
+        .or(first_with(b"{", b"{"))?;
     Some(format!("to import the rows within it, add --rows {field}"))
 }
 

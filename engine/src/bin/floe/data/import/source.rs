@@ -1,14 +1,15 @@
 //! Turns the input into plain text: decompressed, converted to UTF-8, and with line feeds as line endings. Known
-//! formats that cannot be imported, such as Parquet or XLSX, are rejected with advice on converting them.
+//! formats that cannot be imported, such as XLSX, are rejected with advice on converting them.
 
 use super::compression::Compression;
 use super::nested::NestedRows;
 use bytes::Bytes;
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_rw::DecodingReader;
 use floe::cli::records::RECORD_BYTES_MAX;
 use indicatif::ProgressBar;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Cursor, Error, ErrorKind, Read, Seek};
+use std::io::{BufRead, BufReader, Cursor, Error, Read, Seek};
 use std::path::Path;
 
 /// The number of bytes inspected to detect the format.
@@ -41,7 +42,7 @@ pub fn is_stream(path: &Path) -> bool {
 }
 
 /// Opens the input and reads its beginning. `encoding` applies to text without a byte-order mark. If it is `None`,
-/// the bytes are used unchanged, unless they look like UTF-16.
+/// the bytes are used unchanged.
 ///
 /// # Errors
 /// Fails if the input cannot be read or is not text.
@@ -74,15 +75,17 @@ pub fn open(
         }
         source = source.decompressed(compression).map_err(fail)?;
     }
+    source = source.decoded(encoding).map_err(fail)?;
     if let Some(kind) = unsupported_format(&source.head) {
         return Err(format!("{name} is {kind}"));
     }
-    source = source.decoded(encoding).map_err(fail)?.ok_or_else(|| {
-        format!(
-            "{name} is not text: it has NUL bytes and isn't UTF-8. If it is UTF-16 without a byte-order mark, specify \
-             --encoding utf-16le"
-        )
-    })?;
+    // Only the first line counts, because a CSV export may have any bytes below its header.
+    if encoding.is_none() && source.head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte == 0) {
+        return Err(format!(
+            "{name} is not text: it has NUL bytes. If it is UTF-16 without a byte-order mark, specify --encoding \
+             utf-16le. To import the bytes as they are, specify --encoding utf-8"
+        ));
+    }
     source.with_line_ends().map_err(fail)
 }
 
@@ -151,25 +154,18 @@ impl Source {
         self.converted(compression.decompress(text)?, compression.description())
     }
 
-    /// Converts the text to UTF-8 if it has another known encoding. Returns `None` if the input is not text.
-    fn decoded(mut self, requested: Option<&'static Encoding>) -> std::io::Result<Option<Self>> {
+    /// Converts the text to UTF-8 if a byte-order mark or the user names another encoding.
+    fn decoded(mut self, requested: Option<&'static Encoding>) -> std::io::Result<Self> {
         let with_bom = Encoding::for_bom(&self.head).map(|(encoding, _)| encoding);
         if with_bom == Some(UTF_8) {
             self.text.consume(BYTE_ORDER_MARK.len());
             self.head = self.head.slice(BYTE_ORDER_MARK.len()..);
-            return Ok(Some(self));
         }
-        let guessed = if requested.is_none() { unmarked_utf_16(&self.head) } else { None };
-        let Some(encoding) = with_bom.or(requested).or(guessed).filter(|encoding| *encoding != UTF_8) else {
-            // `head` may end in the middle of a character, so accept an incomplete last one.
-            let is_utf_8 =
-                std::str::from_utf8(&self.head).map_or_else(|error| error.error_len().is_none(), |_| true);
-            return Ok((requested.is_some() || is_utf_8 || !self.head.contains(&0)).then_some(self));
+        let Some(encoding) = with_bom.or(requested).filter(|encoding| *encoding != UTF_8) else {
+            return Ok(self);
         };
         let text = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
-        let decoder = encoding.new_decoder();
-        let decoded = Decoded { text, decoder, out: Vec::new(), at: 0, is_done: false };
-        self.converted(decoded, encoding.name()).map(Some)
+        self.converted(DecodingReader::new(text, encoding.new_decoder()), encoding.name())
     }
 
     fn with_line_ends(mut self) -> std::io::Result<Self> {
@@ -187,108 +183,23 @@ impl Source {
     }
 }
 
-/// Detects UTF-16 without a byte-order mark. In mostly Latin text, every other byte is NUL.
-fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
-    let nuls = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
-    match (nuls(0), nuls(1)) {
-        (0, odd) if odd * 4 > head.len() => Some(UTF_16LE),
-        (even, 0) if even * 4 > head.len() => Some(UTF_16BE),
-        _ => None,
+/// Describes input that cannot be imported, with advice. A row may begin with the letters of a magic number, so a
+/// binary format counts only if the input is not text.
+fn unsupported_format(head: &[u8]) -> Option<String> {
+    // A TSV file from `floe export` may begin with any key.
+    let is_row = head.split(|byte| *byte == b'\n').next()?.contains(&b'\t');
+    if head.starts_with(b"```") && !is_row {
+        return Some("a Markdown code block: remove its first and last lines".into());
     }
-}
-
-/// Recognizes a file type that cannot be imported, and returns a description with advice. A magic number alone is
-/// not enough, because a row may start with the same letters.
-fn unsupported_format(head: &[u8]) -> Option<&'static str> {
-    unsupported_binary_format(head).or_else(|| unsupported_text_format(head.trim_prefix(BYTE_ORDER_MARK)))
-}
-
-fn unsupported_binary_format(head: &[u8]) -> Option<&'static str> {
-    const SPREADSHEET: &str =
-        "not text, but a ZIP archive, as XLSX and ODS files are: save the sheet as CSV, or unpack it";
-    /// Each of these formats has a control character within this many bytes, unless its magic number is not ASCII.
-    const START_BYTES: usize = 32;
-    let kinds: [(&[u8], &str); 14] = [
-        (b"PK\x03\x04", SPREADSHEET),
-        (b"\xd0\xcf\x11\xe0", "an old Office file: save the sheet as CSV"),
-        (b"PAR1", "a Parquet file: convert it to CSV or to one JSON object per line"),
-        (b"ARROW1", "an Arrow file: convert it to CSV or to one JSON object per line"),
-        (b"Obj\x01", "an Avro file: convert it to one JSON object per line"),
-        (b"ORC", "an ORC file: convert it to CSV or to one JSON object per line"),
-        (b"SQLite format 3\0", "a SQLite database: export its tables as CSV"),
-        (b"\xfd7zXZ\0", "compressed with xz: unpack it first, or compress it with gzip or zstd"),
-        (b"BZh", "compressed with bzip2: unpack it first, or compress it with gzip or zstd"),
-        (b"7z\xbc\xaf", "a 7z archive: unpack it first"),
-        (b"\x04\x22\x4d\x18", "compressed with lz4: unpack it first, or compress it with gzip or zstd"),
-        (b"\x89PNG", "a picture"),
-        (b"\xff\xfe\0\0", "text in UTF-32: save it as UTF-8"),
-        (b"\0\0\xfe\xff", "text in UTF-32: save it as UTF-8"),
-    ];
-
-    if matches!(head.get(257..265), Some([b'u', b's', b't', b'a', b'r', 0, ..] | b"ustar  \0")) {
-        return Some("a tar archive: unpack it first");
-    }
-    let has_control =
-        head.iter().take(START_BYTES).any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(byte));
-    let found =
-        kinds.into_iter().find(|(magic, _)| head.starts_with(magic) && (has_control || !magic.is_ascii()));
-    found.map(|(_, kind)| kind)
-}
-
-fn unsupported_text_format(head: &[u8]) -> Option<&'static str> {
-    const MARKUP: &str = "HTML or XML: save it as CSV, or convert it to one JSON object per line";
-    let kinds: [(&[u8], &str); 5] = [
-        (b"%PDF-", "a PDF: export its data as CSV"),
-        (b"{\\rtf", "a formatted text (RTF): save it as plain text"),
-        (b"```", "a Markdown code block: remove its first and last lines"),
-        (b"<?xml", MARKUP),
-        (b"<!DOCTYPE", MARKUP),
-    ];
-    // Accept anything that looks like a TSV file from `floe export`. Ignore an incomplete last line.
-    let mut lines =
-        head.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")).peekable();
-    if lines.peek().is_some() && lines.all(|line| line.iter().filter(|byte| **byte == b'\t').count() == 1) {
-        return None;
-    }
-    let is_html = head.trim_ascii_start().get(..5).is_some_and(|tag| tag.eq_ignore_ascii_case(b"<html"));
-    let found = kinds.into_iter().find(|(magic, _)| head.starts_with(magic));
-    found.map(|(_, kind)| kind).or(is_html.then_some(MARKUP))
-}
-
-/// A reader that converts text from another encoding to UTF-8.
-struct Decoded<R> {
-    text: R,
-    decoder: Decoder,
-    out: Vec<u8>,
-    /// The number of bytes of `out` that have been consumed.
-    at: usize,
-    is_done: bool,
-}
-
-impl<R: BufRead> Read for Decoded<R> {
-    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
-        while self.at == self.out.len() && !self.is_done {
-            let bytes = self.text.fill_buf()?;
-            let bytes = &bytes[..bytes.len().min(BUFFER_BYTES)];
-            let is_last = bytes.is_empty();
-            // Leave extra room for output from bytes that the decoder buffered in the previous call.
-            self.out.resize(3 * bytes.len() + 16, 0);
-            let (result, read, written) =
-                self.decoder.decode_to_utf8_without_replacement(bytes, &mut self.out, is_last);
-            self.text.consume(read);
-            self.out.truncate(written);
-            self.at = 0;
-            self.is_done = is_last && result == DecoderResult::InputEmpty;
-            if let DecoderResult::Malformed(..) = result {
-                let name = self.decoder.encoding().name();
-                return Err(Error::new(ErrorKind::InvalidData, format!("it isn't {name} throughout")));
-            }
-        }
-        let len = into.len().min(self.out.len() - self.at);
-        into[..len].copy_from_slice(&self.out[self.at..][..len]);
-        self.at += len;
-        Ok(len)
-    }
+    let kind = infer::get(head)?;
+    let is_text = !head.iter().take(1024).any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    let advice = match kind.extension() {
+        "html" | "xml" | "pdf" | "rtf" if !is_row => "convert it to CSV, or to one JSON object per line",
+        _ if is_text => return None,
+        "zip" | "xlsx" | "ods" | "doc" => "unpack it, or if it is a spreadsheet such as XLSX, save it as CSV",
+        _ => "unpack it, or convert it to CSV or to one JSON object per line",
+    };
+    Some(format!("a file of type {}: {advice}", kind.extension().to_uppercase()))
 }
 
 /// A reader that converts carriage returns to line feeds.
@@ -339,10 +250,10 @@ mod tests {
             (text.clone().into_bytes(), None, &[][..]),
             (with_bom.clone().into_bytes(), None, &[]),
             (utf_16(&with_bom, u16::to_be_bytes), None, &["UTF-16BE"]),
-            (utf_16(&text, u16::to_le_bytes), None, &["UTF-16LE"]),
+            (utf_16(&text, u16::to_le_bytes), Some(encoding_rs::UTF_16LE), &["UTF-16LE"]),
             (windows, Some(encoding_rs::WINDOWS_1252), &["windows-1252"]),
             (gzip.finish().unwrap(), None, &["gzip", "UTF-16LE"]),
-            (zstd::encode_all(text.as_bytes(), 1).unwrap(), None, &["zstd without a checksum"]),
+            (zstd::encode_all(text.as_bytes(), 1).unwrap(), None, &["zstd"]),
             (text.replace('\n', "\r").into_bytes(), None, &["lines end with carriage returns"]),
         ] {
             assert_eq!(read(&bytes, encoding), Ok((text.clone(), conversions.to_vec())));
@@ -350,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn padded_multi_frame_and_long_window_files_are_decompressed() {
+    fn multi_frame_and_long_window_files_are_decompressed() {
         let gzip = |text: &str| {
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
             encoder.write_all(text.as_bytes()).unwrap();
@@ -371,17 +282,16 @@ mod tests {
         let second = "b\t2\n";
         let both = "a\t1\nb\t2\n";
         for (name, bytes, conversions) in [
-            ("zeros behind", [gzip(first), gzip(second), vec![0; 3 << 20]].concat(), "gzip"),
-            ("zeros between", [gzip(first), vec![0; 9], gzip(second)].concat(), "gzip"),
+            ("two members", [gzip(first), gzip(second)].concat(), "gzip"),
             ("pzstd", [parallel(first), parallel(second)].concat(), "zstd"),
             ("--long=31", zstd(both, 31), "zstd"),
         ] {
             assert_eq!(read(&bytes, None), Ok((both.into(), vec![conversions])), "{name}");
         }
-        let more = [gzip(first), vec![0; 9], second.repeat(9).into()].concat();
+        let more = [gzip(first), second.repeat(9).into()].concat();
         assert!(
             read(&more, None).is_err_and(|reason| reason.contains("corrupt")),
-            "uncompressed rows follow the padding"
+            "uncompressed rows follow"
         );
     }
 
@@ -389,21 +299,20 @@ mod tests {
     fn unsupported_formats_are_rejected_and_named_in_the_error() {
         for (bytes, named) in [
             (&b"PK\x03\x04 and more"[..], "XLSX"),
-            (b"PAR1\0\0", "Parquet"),
-            (b"SQLite format 3\0\x01", "SQLite"),
+            (b"SQLite format 3\0\x01", "SQLITE"),
             (b"%PDF-1.7", "PDF"),
-            (b"BZh91AY&SY\x7c\xa5\xdc\x5b\x00\x00", "bzip2"),
-            (b"ORC\n\x06\x12\x04", "ORC"),
-            (&[&[0; 257][..], b"ustar  \0"].concat(), "tar"),
-            (&[&[0; 257][..], b"ustar\x0000"].concat(), "tar"),
+            (b"BZh91AY&SY\x7c\xa5\xdc\x5b\x00\x00", "BZ2"),
+            (&[&[0; 257][..], b"ustar  \0"].concat(), "TAR"),
             (b"\n<HTML><body>", "HTML"),
             (b"ab\0\xff\xfe\0\x01", "not text"),
+            (&utf_16("a\t1\n", u16::to_le_bytes), "--encoding utf-16le"),
         ] {
             assert!(read(bytes, None).is_err_and(|reason| reason.contains(named)), "{named}");
         }
         let keys = b"\0\0\0\x07\tseven\n";
-        assert!(read(keys, None).is_ok(), "binary keys of an older export");
+        assert!(read(keys, Some(UTF_8)).is_ok(), "binary keys of an older export");
+        assert!(read(b"BZh\ta key like a magic number\n", None).is_ok());
         let truncated = [&utf_16("\u{feff}a", u16::to_le_bytes)[..], &[7]].concat();
-        assert!(read(&truncated, None).is_err_and(|reason| reason.contains("isn't UTF-16LE throughout")));
+        assert!(read(&truncated, None).is_err_and(|reason| reason.contains("malformed")));
     }
 }
