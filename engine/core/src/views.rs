@@ -21,8 +21,10 @@ pub const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// Why a node rejects a step of a backup, a consistency check or a manual compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MaintenanceError {
-    #[error("another backup is in progress: let it finish, or wait a minute after it was stopped")]
+    #[error("another backup is in progress: let it finish")]
     BackupRunning,
+    #[error("another backup has left its checkpoints, and may still be running")]
+    BackupMayBeRunning,
     #[error("a node runs at most {} checks at once, each of at most {SHARDS_MAX} shards", checks::CHECKS_MAX)]
     TooManyChecks,
     #[error("unknown check: the node has restarted, or the check has timed out")]

@@ -19,6 +19,7 @@ use crate::error::{ReadError, TransactError};
 use bytes::Bytes;
 use floe_core::routing::task::block_on;
 use floe_core::transaction::{Transaction, Views};
+use floe_shard::kinds::{NODE_WITHOUT_TRANSACTIONS, SHARD_WITHOUT_TRANSACTIONS};
 use floe_shard::{Consistency, KeyRange, Row};
 use std::sync::Arc;
 
@@ -114,7 +115,11 @@ async fn rows_within(
 fn if_supported<T>(result: Result<T, TransactError>) -> Result<Option<T>, ReadError> {
     match result {
         Ok(found) => Ok(Some(found)),
-        Err(TransactError::Read(ReadError::Refused(_))) => Ok(None),
+        Err(TransactError::Read(ReadError::Refused(why)))
+            if [NODE_WITHOUT_TRANSACTIONS, SHARD_WITHOUT_TRANSACTIONS].contains(&&*why) =>
+        {
+            Ok(None)
+        }
         Err(TransactError::Read(error)) => Err(error),
         Err(other) => Err(ReadError::Refused(other.to_string())),
     }

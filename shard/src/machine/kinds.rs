@@ -12,6 +12,13 @@ pub const CHECKPOINT_MAGIC: &[u8; 8] = b"FLOELSM3";
 /// The first bytes of a snapshot of the durable store.
 pub const LSM_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOELSM2";
 
+/// Why a node rejects a transaction if its state machine is not built in. Clients recognize the two reasons, so they
+/// are part of the protocol.
+pub const NODE_WITHOUT_TRANSACTIONS: &str =
+    "only the built-in stores support transactions, and this cluster has a custom state machine";
+/// The same as [`NODE_WITHOUT_TRANSACTIONS`], from a shard.
+pub const SHARD_WITHOUT_TRANSACTIONS: &str = "the state machine does not support transactions";
+
 /// Whether a kind of state machine is one of Floe's own stores.
 pub fn is_built_in(kind: &str) -> bool {
     [MEMORY_KIND, LSM_KIND].contains(&kind)

@@ -27,7 +27,7 @@ impl Replica {
         if self.machine.internals().supports_transactions() {
             return Ok(());
         }
-        Err(Rejection::BadCommand { reason: "the state machine does not support transactions".into() })
+        Err(Rejection::BadCommand { reason: crate::machine::kinds::SHARD_WITHOUT_TRANSACTIONS.into() })
     }
 
     /// Calls the participant. Nothing is allocated if it stays idle, as it usually does on a follower.

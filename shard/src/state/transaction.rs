@@ -76,7 +76,7 @@ pub use crate::message::command::transaction::{
     Access, Append, Change, Check, Cleanup, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, MUTATED_BYTES_MAX,
     Mutation, PART_BYTES_MAX, Part, RANGE_DELETES_MAX, STEP_VERSION, STEP_VERSION_MUTATIONS, SmallBytes,
     Span, TRANSACTION_BYTES_MAX, Token, TransactionId, TransactionStep, decode_mutating_batch,
-    with_keys_read, with_precise_mutations, witness_of,
+    with_checked_appends, with_keys_read, with_precise_mutations, witness_of,
 };
 pub use crate::message::leader_request::{
     Claim, Page, Pages, READ_KEYS_MAX, Reads, RecoveryKind, Ticket, TransactionRecovery,

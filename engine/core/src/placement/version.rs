@@ -28,7 +28,14 @@ use std::fmt;
 
 /// A format that the previous release cannot read, and that therefore waits for the newest cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterFeature {}
+pub enum ClusterFeature {
+    /// WAL frames end with a parity block.
+    WalParity,
+    /// Nodes tell each other their ticks.
+    Ticks,
+    /// Command version 7, whose appends come after imported rows.
+    CheckedAppends,
+}
 
 /// The release whose formats a cluster writes. Its nodes may run that release or a later one.
 /// `Admin::finish_upgrade` raises the version, and it can never be lowered.

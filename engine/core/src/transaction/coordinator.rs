@@ -41,13 +41,14 @@ use self::snapshot::{SnapshotCoordinator, SnapshotRequest};
 use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
 use crate::op::{Op, Outcome, QueueEntry, Response, Transact};
+use crate::placement::{ClusterFeature, ClusterState, ClusterVersion};
 use crate::routing::port::{Backoff, Port};
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
 use floe_shard::{BusyReason, KEY_BYTES_MAX, Rejection};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 
 /// The memory budget for all batches and snapshot requests that a node has in flight, unless the node is small.
 const BYTES_MAX: usize = 64 << 20;
@@ -77,6 +78,8 @@ pub struct Coordinator {
     snapshots: SnapshotCoordinator,
     /// The first core's metrics, which count for the whole node.
     metrics: Arc<CoreMetrics>,
+    /// Knows the cluster version. Without it, the coordinator uses the newest formats.
+    cluster_state: OnceLock<Arc<ClusterState>>,
 }
 
 /// What may differ between the attempts of one commit.
@@ -109,6 +112,7 @@ impl Coordinator {
             resolver,
             snapshots,
             metrics,
+            cluster_state: OnceLock::new(),
         })
     }
 
@@ -172,6 +176,10 @@ impl Coordinator {
         let mut rejections = 0;
         let mut may_stage = can_be_staged(transact);
         let mut claims = CommitClaims::new(&*self.port, queue_entry.is_some());
+        // The command version of an append depends on the cluster version, which a new node learns within a moment.
+        while transact.batch.has_appends() && self.cluster_version() == ClusterVersion::UNKNOWN {
+            backoff.wait(&*self.port, deadline).await?;
+        }
         loop {
             let plan = self.plan(transact);
             let now = self.port.now();
@@ -225,6 +233,10 @@ impl Coordinator {
         }
     }
 
+    fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_state.get().map_or(ClusterVersion::NEWEST, |state| state.cluster_version())
+    }
+
     fn plan(&self, transact: &Transact) -> Outcome<CommitPlan> {
         CommitPlan::new(transact, &self.port.routing_table().map())
     }
@@ -261,6 +273,8 @@ impl Coordinator {
             port: &*self.port,
             resolver: &self.resolver,
             staging: &self.staging,
+            checks_appends: transact.batch.has_appends()
+                && self.cluster_version().has(ClusterFeature::CheckedAppends),
             transact,
             id: TransactionId { coordinator: self.directory_id, serial },
             ticket,

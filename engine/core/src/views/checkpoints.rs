@@ -1,9 +1,9 @@
 //! The list of *checkpoints* that a node holds for a backup. These are views of shards that survive restarts, moves
 //! and splits. `checkpoint_files.rs` in `floe-directory` makes them durable.
 //!
-//! A node holds the checkpoints of only one backup. A running backup requests the list every few seconds, so one
-//! that has not done so for a while is assumed to have ended, and the next backup may replace it. The time
-//! of the last use is saved with the files, so a restart does not make such a backup look alive again.
+//! A node holds the checkpoints of only one backup. A running backup requests the list every few seconds. So when
+//! another backup arrives, the node has it wait for the next such request, and lets it replace the first if none comes.
+//! The time of the last use is saved with the files, so a restart does not make a backup look alive again.
 
 use super::MaintenanceError;
 use crate::protocol::control::HeldCheckpoints;
@@ -16,6 +16,8 @@ use std::time::Duration;
 const MINUTE: Nanos = 60_000_000_000;
 /// Checkpoints that have been unused for this long may be replaced by those of another backup.
 const RUNNING_NS: Nanos = MINUTE;
+/// How long a new backup waits for a sign of the previous one, which would come three times in that time.
+const CHALLENGE_NS: Nanos = MINUTE / 4;
 /// Checkpoints that have been unused for this long are dropped.
 const UNUSED_NS_MAX: Nanos = 60 * MINUTE;
 
@@ -39,6 +41,8 @@ struct CheckpointList {
     /// The last value of `used_at` that was saved, and when it may be saved again.
     saved_use: Nanos,
     save_at: Nanos,
+    /// The backup that is waiting to replace this one, and since when.
+    challenger: Option<(u128, Nanos)>,
     /// The checkpoints by view number. `None` means that one is not durable yet.
     states: BTreeMap<u64, Option<StateView>>,
     /// The checkpoints whose files have yet to be removed.
@@ -55,6 +59,20 @@ impl CheckpointList {
         now.saturating_sub(self.used_at).saturating_add(self.unused_before_ns)
     }
 
+    /// Fails unless the backup that has the checkpoints has evidently ended, so that `next` may replace it.
+    fn check_ended(&mut self, now: Nanos, next: u128) -> Result<(), MaintenanceError> {
+        let waiting =
+            self.challenger.filter(|&(backup, since)| backup == next && now < since + 2 * CHALLENGE_NS);
+        let (_, since) = *self.challenger.insert(waiting.unwrap_or((next, now)));
+        if self.used_at > since {
+            Err(MaintenanceError::BackupRunning)
+        } else if now < since + CHALLENGE_NS && self.unused_ns(now) < RUNNING_NS {
+            Err(MaintenanceError::BackupMayBeRunning)
+        } else {
+            Ok(())
+        }
+    }
+
     fn drop_all(&mut self) {
         self.dropped.extend(std::mem::take(&mut self.states));
     }
@@ -64,13 +82,11 @@ impl Checkpoints {
     /// Registers a checkpoint that is about to be saved.
     ///
     /// # Errors
-    /// Another backup is running.
+    /// Another backup is running, or may be.
     pub fn begin(&self, now: Nanos, backup: u128, number: u64) -> Result<(), MaintenanceError> {
         let mut list = self.0.lock();
         if list.backup != backup && !list.states.is_empty() {
-            if list.unused_ns(now) < RUNNING_NS {
-                return Err(MaintenanceError::BackupRunning);
-            }
+            list.check_ended(now, backup)?;
             list.drop_all();
         }
         list.backup = backup;
@@ -174,12 +190,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn next_backup_is_rejected_only_if_the_previous_one_shows_that_it_runs() {
+        for (is_running, expected) in [(true, Err(MaintenanceError::BackupRunning)), (false, Ok(()))] {
+            let checkpoints = Checkpoints::default();
+            checkpoints.begin(0, 1, 10).unwrap();
+            assert_eq!(checkpoints.begin(1, 2, 20), Err(MaintenanceError::BackupMayBeRunning));
+            if is_running {
+                checkpoints.list(2, 1);
+            }
+            assert_eq!(checkpoints.begin(1 + CHALLENGE_NS, 2, 20), expected);
+        }
+    }
+
+    #[test]
     fn checkpoints_are_dropped_only_when_unused_or_the_disk_is_nearly_full() {
         let checkpoints = Checkpoints::default();
         let dropped = |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|number| (*number, None)));
         checkpoints.begin(0, 1, 10).unwrap();
         assert_eq!(checkpoints.list(RUNNING_NS, 1), [(10, false)]);
-        assert_eq!(checkpoints.begin(2 * RUNNING_NS - 1, 2, 20), Err(MaintenanceError::BackupRunning));
+        assert_eq!(checkpoints.begin(2 * RUNNING_NS - 1, 2, 20), Err(MaintenanceError::BackupMayBeRunning));
         checkpoints.release(2, None);
         assert_eq!(checkpoints.take_dropped(UNUSED_NS_MAX, false), []);
         checkpoints.begin(UNUSED_NS_MAX, 2, 20).unwrap();

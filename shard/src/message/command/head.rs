@@ -6,15 +6,17 @@
 //! ```
 //!
 //! The flags determine the entry's version. A transaction step has version 3, and any other command with one of the
-//! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
-//! part of the range epoch. Bit 60 marks version 4, bits 59 and 60 mark version 5, and all three mark version 6.
+//! flags has version 2. All others have version 1, which every release can apply. In a step, bits 57 to 60 are not
+//! part of the range epoch. Bit 60 marks version 4, and each further one from there down adds 1 to the version.
 
 use crate::message::command::transaction::{
-    STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_MUTATIONS, STEP_VERSION_PRECISE_MUTATIONS,
+    STEP_VERSION, STEP_VERSION_CHECKED_APPENDS, STEP_VERSION_EXTENDED, STEP_VERSION_MUTATIONS,
+    STEP_VERSION_PRECISE_MUTATIONS,
 };
 use crate::message::cursor::Cursor;
 use bytes::Bytes;
 
+const IS_CHECKED_APPEND: u64 = 1 << 57;
 const IS_PRECISE_STEP: u64 = 1 << 58;
 const IS_MUTATION_STEP: u64 = 1 << 59;
 const IS_EXTENDED_STEP: u64 = 1 << 60;
@@ -46,14 +48,14 @@ pub struct CommandHead {
 
 impl CommandHead {
     /// The newest command version that this release can apply.
-    pub const VERSION_MAX: u8 = STEP_VERSION_PRECISE_MUTATIONS;
+    pub const VERSION_MAX: u8 = STEP_VERSION_CHECKED_APPENDS;
 
     /// Splits a command into its header and its payload. Returns `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
-        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_PRECISE_STEP };
+        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_CHECKED_APPEND };
         let range_epoch = word & (lowest_flag - 1);
         let wants_reply = word & WANTS_REPLY != 0;
         let mut head = Self { range_epoch, wants_reply, stamp: None };
@@ -75,6 +77,9 @@ impl CommandHead {
             STEP_VERSION => IS_STEP,
             STEP_VERSION_MUTATIONS => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP,
             STEP_VERSION_PRECISE_MUTATIONS => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP | IS_PRECISE_STEP,
+            STEP_VERSION_CHECKED_APPENDS => {
+                IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP | IS_PRECISE_STEP | IS_CHECKED_APPEND
+            }
             _ => IS_STEP | IS_EXTENDED_STEP,
         };
         self.join_with_word(self.word() | flags, archive)
@@ -115,7 +120,8 @@ impl CommandHead {
             word if word & IS_EXTENDED_STEP == 0 => STEP_VERSION,
             word if word & IS_MUTATION_STEP == 0 => STEP_VERSION_EXTENDED,
             word if word & IS_PRECISE_STEP == 0 => STEP_VERSION_MUTATIONS,
-            _ => STEP_VERSION_PRECISE_MUTATIONS,
+            word if word & IS_CHECKED_APPEND == 0 => STEP_VERSION_PRECISE_MUTATIONS,
+            _ => STEP_VERSION_CHECKED_APPENDS,
         }
     }
 }

@@ -29,7 +29,7 @@ pub use span::{Access, Span};
 pub(crate) use span::{batch_deletes, covering_span, span_of, visit_batch};
 pub use step::{
     ArchivedTransactionStep, Cleanup, STEP_VERSION, STEP_VERSION_MUTATIONS, TransactionId, TransactionStep,
-    with_precise_mutations, witness_of,
+    with_checked_appends, with_precise_mutations, witness_of,
 };
-pub(crate) use step::{STEP_VERSION_EXTENDED, STEP_VERSION_PRECISE_MUTATIONS};
+pub(crate) use step::{STEP_VERSION_CHECKED_APPENDS, STEP_VERSION_EXTENDED, STEP_VERSION_PRECISE_MUTATIONS};
 pub use token::Token;

@@ -10,7 +10,9 @@
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
-use super::evaluate::{Computed, Evaluation, NoOpPolicy, combine_mutations, evaluate, evaluate_now};
+use super::evaluate::{
+    Computed, Evaluated, Evaluation, NoOpPolicy, Rules, combine_mutations, evaluate, evaluate_now,
+};
 use super::leader_locks::LeaderLocks;
 use crate::machine::job::{JobResult, job};
 use crate::machine::{CommandResult, Job};
@@ -18,7 +20,8 @@ use crate::message::archive::{Aligned, owned};
 use crate::message::command::changes::separate_range_deletes;
 use crate::message::command::transaction::{
     ArchivedChange, ArchivedPart, ArchivedTransactionStep, Change, Cleanup, Part, Payload,
-    STEP_VERSION_PRECISE_MUTATIONS, SmallBytes, Span, TransactionId, check_limits,
+    STEP_VERSION_CHECKED_APPENDS, STEP_VERSION_PRECISE_MUTATIONS, SmallBytes, Span, TransactionId,
+    check_limits,
 };
 use crate::message::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::message::descriptor::KeyRange;
@@ -71,7 +74,8 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) writes: Vec<Change>,
 }
 
-/// What happened to a step. Only `Applied`, `Staged` and a rejected `CheckStatus` change replicated state.
+/// What happened to a step. Only `Applied`, `Staged`, a rejected `CheckStatus` and an append that has to raise the
+/// shard's versions first change replicated state.
 enum StepResult {
     /// The step took effect. For `CheckStatus`, the transaction has committed.
     Applied,
@@ -379,8 +383,8 @@ impl Applier<'_, '_> {
         Ok(PreparedPart { primary, time_to_live_ms, reads: read_locks(part, unchanged), changes })
     }
 
-    /// Checks the part's conditions, and computes its additions and mutations. The error is `ConditionFailed` or
-    /// `NeedsRows`.
+    /// Checks the part's conditions, and computes its additions and mutations. The error says why it cannot be
+    /// written now.
     fn evaluate(
         &mut self,
         part: &ArchivedPart,
@@ -395,18 +399,27 @@ impl Applier<'_, '_> {
         // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
         // if that is not possible.
         let version = self.entry.at.index;
+        let append_version = (self.entry.command_version >= STEP_VERSION_CHECKED_APPENDS).then_some(version);
+        let rules = Rules { no_ops, append_version };
         let pending = self.pending.take().filter(|pending| pending.version == version);
         let from_job = pending.and_then(|pending| pending.result.get().cloned());
-        let Some(evaluation) = from_job.or_else(|| evaluate_now(part, &changes, no_ops, self.cx)) else {
+        let Some(evaluation) = from_job.or_else(|| evaluate_now(part, &changes, rules, self.cx)) else {
             let part = Part { checks: owned(&part.checks), changes };
             let state = self.cx.view();
-            let (job, result) = job(move || evaluate(&part, no_ops, &state));
+            let (job, result) = job(move || evaluate(&part, rules, &state));
             *self.pending = Some(PendingEvaluation { version, result });
             return Err(StepResult::NeedsRows(job));
         };
 
+        let Evaluated { results, overtaking_version } = evaluation.map_err(StepResult::ConditionFailed)?;
+        if let Some(imported) = overtaking_version {
+            // This entry's version is fixed, so the coordinator has to send the commit again, as after a lock.
+            self.cx.system.ownership.raise_versions(self.cx.applied.index + 1, imported);
+            return Err(StepResult::Rejected(Rejection::Locked { leader: None }));
+        }
+
         // Replace each addition and mutation with its result.
-        let mut results = evaluation.map_err(StepResult::ConditionFailed)?.into_iter();
+        let mut results = results.into_iter();
         let mut unchanged = Vec::new();
         changes.retain_mut(|change| {
             let (Change::Add(key, _) | Change::Mutate(key, _)) = change else { return true };

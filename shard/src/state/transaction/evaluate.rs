@@ -8,7 +8,8 @@
 use crate::machine::{QueryResult, StateView};
 use crate::message::command::parse_counter;
 use crate::message::command::transaction::{
-    ArchivedPart, Change, Check, CheckRef, MUTATED_BYTES_MAX, Mutation, PART_BYTES_MAX, Part, SmallBytes,
+    Append, ArchivedPart, Change, Check, CheckRef, MUTATED_BYTES_MAX, Mutation, PART_BYTES_MAX, Part,
+    SmallBytes,
 };
 use crate::message::query::{Query, Versioned};
 use crate::state::context::ReplicaContext;
@@ -18,11 +19,30 @@ use std::collections::BTreeMap;
 /// job.
 pub(super) const ON_CORE_ROWS_MAX: u32 = 256;
 const PAGE_BYTES: u32 = 1 << 20;
+/// Only versionstamps below this count, so that raised versions stay far below 2^53.
+const IMPORTED_VERSION_END: u64 = 1 << 52;
 
 /// A key's value, or `None` if it is missing.
 type Value = Option<SmallBytes>;
-/// The result of each addition and mutation, or the index of the condition that fails.
-pub(super) type Evaluation = Result<Vec<Computed>, u32>;
+/// What a part's changes result in, or the index of the condition that fails.
+pub(super) type Evaluation = Result<Evaluated, u32>;
+
+/// What the changes of a part result in.
+#[derive(Clone)]
+pub(super) struct Evaluated {
+    /// The result of each addition and mutation.
+    pub results: Vec<Computed>,
+    /// The highest versionstamp among the rows that the part's appends would replace or precede.
+    pub overtaking_version: Option<u64>,
+}
+
+/// The rules that depend on the command version, so that all replicas agree.
+#[derive(Clone, Copy)]
+pub(super) struct Rules {
+    pub no_ops: NoOpPolicy,
+    /// The version that appends would get, if they have to look for rows that are already at or above it.
+    pub append_version: Option<u64>,
+}
 
 /// The result of an addition or a mutation.
 #[derive(Clone)]
@@ -33,7 +53,7 @@ pub(super) enum Computed {
     Unchanged,
 }
 
-/// What to do with a mutation that changes nothing. The command version decides, so that all replicas agree.
+/// What to do with a mutation that changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NoOpPolicy {
     Write,
@@ -70,10 +90,10 @@ pub(super) fn combine_mutations(changes: &mut [Change]) {
 pub(super) fn evaluate_now(
     part: &ArchivedPart,
     changes: &[Change],
-    no_ops: NoOpPolicy,
+    rules: Rules,
     cx: &ReplicaContext<'_>,
 ) -> Option<Evaluation> {
-    Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(part.checks(), changes, no_ops).ok()
+    Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(part.checks(), changes, rules).ok()
 }
 
 /// Returns the position of the first condition that fails. Returns `None` if all hold, or if finding out would need
@@ -82,17 +102,20 @@ pub(super) fn first_failing_check<'a>(
     checks: impl Iterator<Item = &'a Check>,
     cx: &ReplicaContext<'_>,
 ) -> Option<usize> {
-    match Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[], NoOpPolicy::Skip)
-    {
+    match Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(
+        checks.map(CheckRef::from),
+        &[],
+        Rules { no_ops: NoOpPolicy::Skip, append_version: None },
+    ) {
         Ok(Err(at)) => Some(at as usize),
         _ => None,
     }
 }
 
 /// Evaluates in a background job, which may block on the disk.
-pub(super) fn evaluate(part: &Part, no_ops: NoOpPolicy, state: &StateView) -> Result<Evaluation, String> {
+pub(super) fn evaluate(part: &Part, rules: Rules, state: &StateView) -> Result<Evaluation, String> {
     let checks = part.checks.iter().map(CheckRef::from);
-    Evaluator::InJob(state).evaluate(checks, &part.changes, no_ops).map_err(|error| match error {
+    Evaluator::InJob(state).evaluate(checks, &part.changes, rules).map_err(|error| match error {
         ReadError::Io(why) => why,
         ReadError::WouldBlock => unreachable!("a job may block"),
     })
@@ -114,7 +137,7 @@ impl Evaluator<'_, '_> {
         &mut self,
         checks: impl Iterator<Item = CheckRef<'a>>,
         changes: &[Change],
-        no_ops: NoOpPolicy,
+        rules: Rules,
     ) -> Result<Evaluation, ReadError> {
         let mut conditions = 0;
         for check in checks {
@@ -125,14 +148,46 @@ impl Evaluator<'_, '_> {
         }
 
         // A failed addition or mutation is reported like a condition, numbered after the real ones.
-        Ok(self.compute(changes, no_ops)?.map_err(|position| conditions + position))
+        let results = match self.compute(changes, rules.no_ops)? {
+            Ok(results) => results,
+            Err(position) => return Ok(Err(conditions + position)),
+        };
+
+        // All appends of a part have the same prefix, and come after its other changes.
+        let overtaking_version = match (changes.last(), rules.append_version) {
+            (Some(Change::Append(append)), Some(version)) => self.highest_version_from(append, version)?,
+            _ => None,
+        };
+        Ok(Ok(Evaluated { results, overtaking_version }))
+    }
+
+    /// Returns the highest versionstamp under the append's prefix, if it is at least `version`. Only rows that were
+    /// imported from another cluster can have one, so the range is normally empty.
+    fn highest_version_from(&mut self, append: &Append, version: u64) -> Result<Option<u64>, ReadError> {
+        let start = append.key(version, 0);
+        let mut end = append.key(IMPORTED_VERSION_END, 0);
+        while start < end
+            && let QueryResult::Rows(rows, has_more) = self.scan(&start, &end, 1, true)?
+            && let Some(last) = rows.last()
+        {
+            let found = rows.iter().filter(|row| !row.is_place()).find_map(|row| append.version_in(&row.key));
+            if found.is_some() || !has_more {
+                return Ok(found);
+            }
+            end = last.key.clone().into();
+        }
+        Ok(None)
     }
 
     /// Computes the results of the additions and mutations. Each sees the changes before it. An addition fails if its
     /// key holds no number or the sum overflows, and a mutation if its result is too large.
     ///
     /// Stored values may be large, so only one of them is held at a time.
-    fn compute(&mut self, changes: &[Change], no_ops: NoOpPolicy) -> Result<Evaluation, ReadError> {
+    fn compute(
+        &mut self,
+        changes: &[Change],
+        no_ops: NoOpPolicy,
+    ) -> Result<Result<Vec<Computed>, u32>, ReadError> {
         let mut results = Vec::new();
         // For each key that is read, the value that the changes so far have given it, if any.
         let mut written = BTreeMap::<&SmallBytes, Option<Value>>::new();
@@ -226,10 +281,16 @@ impl Evaluator<'_, '_> {
     }
 
     /// Reads a page of keys and versions. Its last row may be a resume marker.
-    fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, ReadError> {
+    fn scan(
+        &mut self,
+        start: &SmallBytes,
+        end: &SmallBytes,
+        limit: u32,
+        reverse: bool,
+    ) -> Result<QueryResult, ReadError> {
         let start = start.to_bytes();
         let end = end.to_bytes();
-        let mut query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
+        let mut query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse, view: None };
         query.set_keys_only();
         match self.charge_rows(limit)? {
             Self::OnCore(cx, _) => {
@@ -248,7 +309,9 @@ impl Evaluator<'_, '_> {
     ) -> Result<bool, ReadError> {
         loop {
             // Ask for one more row than expected, to detect an insert.
-            let QueryResult::Rows(rows, has_more) = self.scan(&start, &end, count.saturating_add(1))? else {
+            let QueryResult::Rows(rows, has_more) =
+                self.scan(&start, &end, count.saturating_add(1), false)?
+            else {
                 return Ok(false);
             };
             for row in rows.iter().filter(|row| !row.is_place()) {

@@ -75,12 +75,6 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
             interrupt_at("copying", 1, |cut| backup::create(client, &dir, options, cut));
             client.put_blocking("zz after", "1").unwrap();
             assert!(backup::verify(&dir, |_| {}).unwrap_err().to_string().contains("unfinished"));
-            assert!(
-                backup::create(client, temp_dir(), options, |_| {})
-                    .unwrap_err()
-                    .to_string()
-                    .contains("another backup")
-            );
             client.split_blocking("w").unwrap();
             let shard = client.shard_of("o");
             let has = |node: u64| source.engine(node).leaders().get(&shard).copied();

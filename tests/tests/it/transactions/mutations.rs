@@ -399,6 +399,26 @@ fn append(client: &Client) -> Bytes {
 }
 
 #[test]
+fn appends_come_after_rows_that_were_imported_from_another_cluster() {
+    let cluster = cluster(3, "lsm");
+    let client = cluster.connect().unwrap();
+    let own = append(&client);
+    let prefix = &own[..own.len() - 10];
+    for (version, is_across_shards) in [(5_000_u64, false), (9_000, true)] {
+        let imported = [prefix, &version.to_be_bytes(), &[0, 0]].concat();
+        client.put_blocking(imported.clone(), "imported").unwrap();
+        let appended = client.transact_blocking(|tx| {
+            if is_across_shards {
+                tx.put("\0", "first");
+                tx.put("zz", "last");
+            }
+            Ok::<_, TransactError>(tx.append(prefix.to_vec(), "new"))
+        });
+        assert!(appended.unwrap().get().unwrap() > imported);
+    }
+}
+
+#[test]
 fn appended_and_mutated_rows_are_watched_and_expire() {
     let cluster = cluster(3, "lsm");
     let client = cluster.connect().unwrap().with_timeout(GUARD).exactly_once();

@@ -179,8 +179,9 @@ fn status_shows_checkpoints_of_unfinished_backup() {
 fn idle_time_of_interrupted_backup_survives_restart() {
     let mut cluster = cluster(1, "lsm");
     let _stopped = interrupted_backup(&cluster);
-    let another =
-        |cluster: &Cluster| backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {});
+    let another = |cluster: &Cluster| {
+        backup::create(&cluster.client(1), temp_dir(), &with_patience(Duration::ZERO), |_| {})
+    };
     cluster.restart(1).unwrap();
     assert!(another(&cluster).unwrap_err().to_string().contains("another backup"));
 
@@ -191,7 +192,7 @@ fn idle_time_of_interrupted_backup_survives_restart() {
 }
 
 #[test]
-fn node_that_is_down_when_backup_ends_treats_it_as_interrupted() {
+fn node_that_is_down_when_a_backup_ends_does_not_block_the_next() {
     let mut cluster = cluster(1, "lsm");
     let client = cluster.connect().unwrap().with_timeout(Duration::from_secs(4));
     client.put_blocking("z", "in the last shard").unwrap();
@@ -205,9 +206,9 @@ fn node_that_is_down_when_backup_ends_treats_it_as_interrupted() {
     .unwrap();
 
     cluster.restart(1).unwrap();
-    let error = backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {}).unwrap_err();
-    assert!(error.to_string().contains("wait a minute"), "{error}");
+    backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {}).unwrap();
 
+    let _stopped = interrupted_backup(&cluster);
     cluster.stop(1);
     backdate_checkpoints(&cluster.dir(1), Duration::from_secs(3600));
     cluster.restart(1).unwrap();

@@ -23,7 +23,7 @@ impl AppendedKey {
 
 impl Transaction {
     /// Stores a value under a new key when the transaction commits. That key is `prefix` followed by 10 bytes, which
-    /// make it sort after those of all earlier appends to the prefix.
+    /// make it sort after those of all earlier appends to the prefix, even if they were imported from another cluster.
     ///
     /// The keys are therefore in the serial order of their transactions, and a scan that has seen one of them has
     /// missed none before it. Appends do not conflict with each other.

@@ -37,7 +37,8 @@ use crate::transaction::common::stamped;
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{
-    Part, Span, Ticket, TransactionId, TransactionStep, with_precise_mutations, witness_of,
+    Part, Span, Ticket, TransactionId, TransactionStep, with_checked_appends, with_precise_mutations,
+    witness_of,
 };
 use floe_shard::{LeaderRequest, Rejection, Route, Stamp};
 use std::collections::BTreeMap;
@@ -52,6 +53,8 @@ pub(super) struct Attempt<'a> {
     pub(super) port: &'a dyn Port,
     pub(super) resolver: &'a Arc<Resolver>,
     pub(super) staging: &'a StagingPolicy,
+    /// Whether the batch has appends, and all replicas can apply command version 7.
+    pub(super) checks_appends: bool,
     pub(super) transact: &'a Transact,
     pub(super) id: TransactionId,
     pub(super) ticket: Option<Ticket>,
@@ -332,8 +335,11 @@ impl Attempt<'_> {
 
     fn encode(&self, step: &TransactionStep, route: Route, stamp: Option<Stamp>) -> Bytes {
         let command = step.encode(route.range_epoch, stamp);
-        let is_precise = step.part().is_some_and(Part::has_mutations_or_appends);
-        if is_precise { with_precise_mutations(&command) } else { command }
+        match step.part() {
+            Some(part) if self.checks_appends && part.has_appends() => with_checked_appends(&command),
+            Some(part) if part.has_mutations_or_appends() => with_precise_mutations(&command),
+            _ => command,
+        }
     }
 
     fn time_to_live_ns(&self) -> Nanos {

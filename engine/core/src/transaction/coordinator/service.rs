@@ -26,11 +26,12 @@ impl Service {
 
     pub fn new(
         cores: Arc<dyn Port>,
-        cluster_state: &ClusterState,
+        cluster_state: &Arc<ClusterState>,
         start: &StartReport,
         metrics: Arc<CoreMetrics>,
     ) -> Self {
         let coordinator = Coordinator::new(cores.clone(), start.store_uuid, start.boot_epoch, metrics);
+        coordinator.cluster_state.get_or_init(|| cluster_state.clone());
         Self { coordinator, cores, has_built_in_store: cluster_state.has_built_in_store() }
     }
 
@@ -53,9 +54,8 @@ impl Service {
 
     /// Fails if the shards have a custom state machine.
     pub fn check_machine(&self) -> Outcome<()> {
-        let reason =
-            "only the built-in stores support transactions, and this cluster has a custom state machine";
-        self.has_built_in_store.ok_or_else(|| Response::bad_command(reason.into()))
+        self.has_built_in_store
+            .ok_or_else(|| Response::bad_command(floe_shard::kinds::NODE_WITHOUT_TRANSACTIONS.into()))
     }
 
     pub async fn serve(&self, op: Op, deadline: Nanos) -> Outcome {

@@ -6,6 +6,7 @@ use crate::metrics::set;
 use crate::op::{HeldView, Outcome, Response};
 use crate::protocol::control::{ContendedKey, LockedKey};
 use crate::seam::BackgroundTask;
+use crate::views::MaintenanceError;
 use crate::worker::context::Context;
 use crate::worker::core::MS;
 use crate::worker::routing::Router;
@@ -42,10 +43,12 @@ pub(crate) fn hold_view(shard: ShardId, resumed: PauseView, cx: &mut Context) ->
         }
         Some(checkpoint) => {
             let number = views.new_number();
-            views
-                .checkpoints
-                .begin(cx.now, snapshot, number)
-                .map_err(|error| Response::bad_command(error.to_string()))?;
+            views.checkpoints.begin(cx.now, snapshot, number).map_err(|error| match error {
+                MaintenanceError::BackupMayBeRunning => {
+                    Response::Rejected(floe_shard::Rejection::Unavailable { reason: error.to_string() })
+                }
+                _ => Response::bad_command(error.to_string()),
+            })?;
             cx.effects.tasks.push(BackgroundTask::SaveCheckpoint(snapshot, number, Box::new(checkpoint)));
             number
         }

@@ -154,6 +154,13 @@ impl Append {
         Bytes::from(appended_key(&self.prefix, version, position)).into()
     }
 
+    /// The version in a key, if an append to this prefix could have written that key.
+    pub(crate) fn version_in(&self, key: &[u8]) -> Option<u64> {
+        let suffix =
+            key.strip_prefix(&self.prefix[..]).filter(|suffix| suffix.len() == HIGHEST_SUFFIX.len())?;
+        suffix.first_chunk().map(|version| u64::from_be_bytes(*version))
+    }
+
     pub(super) fn check(&self) -> Result<(), CommandError> {
         check_key(&self.prefix)?;
         check_pair(&self.prefix, &self.value)?;

@@ -33,6 +33,8 @@ pub(crate) const STEP_VERSION_EXTENDED: u8 = 4;
 pub const STEP_VERSION_MUTATIONS: u8 = 5;
 /// The command version of the steps that follow the more precise rules for mutations and appends.
 pub(crate) const STEP_VERSION_PRECISE_MUTATIONS: u8 = 6;
+/// The command version of the steps whose appends first look for imported rows with higher versionstamps.
+pub(crate) const STEP_VERSION_CHECKED_APPENDS: u8 = 7;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,10 +72,19 @@ pub enum TransactionStep {
 
 /// Returns a copy of an encoded step with command version 6. The cluster must have reached version 0.6.
 pub fn with_precise_mutations(step: &Bytes) -> Bytes {
+    with_version(step, STEP_VERSION_PRECISE_MUTATIONS)
+}
+
+/// Returns a copy of an encoded step with command version 7. The cluster must have reached version 0.7.
+pub fn with_checked_appends(step: &Bytes) -> Bytes {
+    with_version(step, STEP_VERSION_CHECKED_APPENDS)
+}
+
+fn with_version(step: &Bytes, version: u8) -> Bytes {
     match CommandHead::split(step) {
-        Some((head, archive)) => head.join_step(STEP_VERSION_PRECISE_MUTATIONS, archive),
-        // The shard rejects it as malformed.
-        None => step.clone(),
+        Some((head, archive)) if CommandHead::version_of(step) < version => head.join_step(version, archive),
+        // If it is too short, the shard rejects it as malformed.
+        _ => step.clone(),
     }
 }
 

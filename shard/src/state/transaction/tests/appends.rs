@@ -54,6 +54,22 @@ fn filled_queue(leader: &mut Leader) -> (SmallBytes, SmallBytes) {
     ("q".into(), Append::new("q".into(), "".into()).key(version, 1).successor())
 }
 
+#[test]
+fn append_raises_the_versions_above_imported_rows() {
+    let mut leader = Leader::new();
+    let append = Append::new("q".into(), "".into());
+    // The higher two are no versionstamps that a cluster could have assigned.
+    let keys = [append.key(500, 3), append.key(900, 0).successor(), append.key(1 << 53, 0)];
+    let changes = keys.map(|key| Change::Put(key, "imported".into())).into();
+    assert!(is_written(leader.call(write(commit(Part { checks: Vec::new(), changes })))));
+
+    let checked = || write(with_checked_appends(&commit(append_part("q"))));
+    assert_matches!(leader.call(checked()), Some(ShardResponse::Rejected(Rejection::Locked { .. })));
+    for version in [501, 502] {
+        assert_eq!(leader.call(checked()), Some(ShardResponse::Written { version }));
+    }
+}
+
 fn precise_append() -> Request {
     write(with_precise_mutations(&commit(append_part("q"))))
 }

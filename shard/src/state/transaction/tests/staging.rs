@@ -3,7 +3,7 @@
 use super::*;
 use crate::state::locks::{CommitRecord, LockTable, PreparedPart, StagedInfo};
 
-const NOT_DECIDED: Option<ShardResponse> = Some(ShardResponse::ConditionFailed { condition: 0 });
+const NOT_DECIDED: Option<ShardResponse> = Some(ShardResponse::Undecided);
 const ABORTED: Option<ShardResponse> = Some(ShardResponse::Rejected(Rejection::Aborted));
 const STAMP: Stamp = Stamp { handle: 1, number: 1, lowest_open: 1 };
 
@@ -86,7 +86,11 @@ fn exactly_once_probe_waits_for_staged_primary_and_reports_its_outcome() {
         leader.decide(1, commits);
         assert_eq!(is_written(leader.answer(probe)), commits);
         if !commits {
-            assert_eq!(leader.call(stage(2, "p", Some(STAMP))), NOT_DECIDED, "the probe bars later attempts");
+            assert_eq!(
+                leader.call(stage(2, "p", Some(STAMP))),
+                Some(ShardResponse::ConditionFailed { condition: 0 }),
+                "the probe bars later attempts"
+            );
         }
     }
 }
