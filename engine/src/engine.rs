@@ -497,7 +497,8 @@ impl Engine {
     ///
     /// There is a notice if the node's peers reject it, for example because it has lost its data directory. There
     /// is also one if the node has no replicas, either because it is waiting for the other nodes of a new cluster
-    /// or because it was started with an empty directory in an existing cluster.
+    /// or because it was started with an empty directory in an existing cluster. A node on a copy of its directory
+    /// names the nodes that its replicas wait for.
     pub fn notice(&self) -> Option<Notice> {
         self.gateway()?.notice()
     }

@@ -9,9 +9,10 @@ mod wal_patches;
 
 use self::wal_patches::Patch;
 use floe_core::boot_record::BootRecord;
+use floe_core::progress::{self, ProgressFile};
 use floe_directory::lock::{LOCK, lock_or_holder};
 use floe_directory::reads;
-use floe_os::vfs::{DataPath, File};
+use floe_os::vfs::{DataPath, File, if_found};
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use floe_wal::{Finding, Survey, survey_streams};
 use std::io;
@@ -83,7 +84,7 @@ impl DirectorySurvey {
 pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     let dir = open(dir)?.read_only();
     let _lock = lock(&dir, true)?;
-    survey_locked(&dir, &[])
+    survey_locked(&dir, &[], true)
 }
 
 fn open(dir: &Path) -> Result<DataPath, OfflineError> {
@@ -96,8 +97,12 @@ fn open(dir: &Path) -> Result<DataPath, OfflineError> {
     })
 }
 
-/// Surveys the WAL as it would be with `patches`.
-fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, OfflineError> {
+/// Surveys the WAL as it would be with `patches`. Unless `checks_end` is set, it ignores the progress file.
+fn survey_locked(
+    dir: &DataPath,
+    patches: &[Patch],
+    checks_end: bool,
+) -> Result<DirectorySurvey, OfflineError> {
     let file = dir.join("node.floe");
     let path = file.to_path_buf();
     let bytes = file.read().map_err(|source| {
@@ -111,7 +116,11 @@ fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, O
         .map_err(|error| OfflineError::BootRecord { path, reason: error.to_string() })?;
 
     let mut disk = |call: &DiskCall| read_only(dir, patches, call);
-    let mut streams = survey_streams(record.stream_dirs(), record.store_uuid, &mut disk)?;
+    let file = dir.join(progress::FILE);
+    let bytes =
+        if_found(file.read()).map_err(|source| OfflineError::Io { path: file.to_path_buf(), source })?;
+    let progress = ProgressFile::load(&record, &bytes.filter(|_| checks_end).unwrap_or_default());
+    let mut streams = survey_streams(progress.streams(&record), record.store_uuid, &mut disk)?;
     for (found, (wal_dir, stream)) in streams.iter_mut().zip(record.stream_dirs()) {
         let frames = found.segments.iter().map(|segment| segment.frames).sum();
         if found.end.is_some_and(|end| record.has_lost(stream, frames, end.segment > 0)) {

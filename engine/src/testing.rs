@@ -228,15 +228,16 @@ impl Cluster {
 /// Opens a node, retrying for a few seconds if its port is in use. A child process that another test is spawning
 /// may briefly hold an inherited copy of the listener from an earlier, failed start.
 fn open(builder: &EngineBuilder) -> Result<Engine, OpenError> {
+    let opening = crate::engine::Opening::at_new_address();
     for _ in 0..500 {
-        match builder.clone().open() {
+        match builder.clone().open_as(&opening) {
             Err(OpenError::Listen { source, .. }) if source.kind() == ErrorKind::AddrInUse => {
                 std::thread::sleep(PAUSE);
             }
             opened => return opened,
         }
     }
-    builder.clone().open()
+    builder.clone().open_as(&opening)
 }
 
 /// Waits until a node has its replicas and can reach the meta shard.

@@ -39,6 +39,7 @@ mod dial_pool;
 mod dialer;
 pub mod gateway;
 mod handshakes;
+mod member_call;
 mod peer_prober;
 mod peer_stores;
 #[cfg(test)]
@@ -53,6 +54,7 @@ pub use floe_core::protocol::hello::{
     HELLO_LEN, Hello, HelloError, HelloIdentity, HelloKind, HelloResponse, RESPONSE_LEN, RejectionCode,
 };
 pub use floe_directory::peers::PeerStoresError;
+pub(crate) use member_call::await_member_call;
 pub use peer_prober::PeerProber;
 pub use peer_stores::PeerStores;
 

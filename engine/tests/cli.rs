@@ -47,6 +47,12 @@ fn wal_verify_detects_corruption_and_inspect_lists_contents() {
 
     let segment = json(&intact)["streams"][0]["segments"][0]["file"].as_str().expect("a path").to_owned();
     corrupt(&dir.path().join(&segment), 8192 + 100);
+    let rebuilt = floe_wal("verify", dir.path(), &[]);
+    assert!(
+        rebuilt.status.success() && String::from_utf8_lossy(&rebuilt.stdout).contains("parity"),
+        "{rebuilt:?}"
+    );
+    corrupt(&dir.path().join(&segment), 8192 + 4096 + 101);
     let corrupted = floe_wal("verify", dir.path(), &["--json"]);
     assert_eq!(corrupted.status.code(), Some(1), "{corrupted:?}");
     let finding = &json(&corrupted)["streams"][0]["findings"][0];

@@ -117,9 +117,13 @@ fn concurrent_stops_release_the_directory_and_keep_acknowledged_writes() {
     };
     thread::scope(|scope| [scope.spawn(stop), scope.spawn(stop)].map(|_| ()));
     let (written, refused) = writer.join().expect("no thread panics").expect("the writer ends with an error");
-    assert_matches!(refused, WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_), "{refused}");
+    assert_matches!(
+        refused,
+        WriteError::Stopped | WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_),
+        "{refused}"
+    );
     engine.stop();
-    assert_matches!(client.put_blocking("late", ""), Err(WriteError::Unavailable(_)));
+    assert_matches!(client.put_blocking("late", ""), Err(WriteError::Stopped));
     assert_matches!(client.get_blocking("late"), Err(ReadError::Stopped));
     assert!(engine.status().cores.is_empty() && engine.failure().is_none() && engine.notice().is_none());
     assert!(engine.metrics().commits >= written);

@@ -43,7 +43,7 @@ impl Raft {
         }
     }
 
-    fn other_voters(&self) -> Vec<ReplicaId> {
+    pub(crate) fn other_voters(&self) -> Vec<ReplicaId> {
         let is_other_voter = |id: &ReplicaId| *id != self.id && self.members.current.is_voter(*id);
         let mut voters: Vec<_> = self.members.current.members().into_iter().filter(is_other_voter).collect();
         if_planted!(Bug::RemovedVoteCounted => voters.extend(wrong::removed_voters(self)));
@@ -85,6 +85,7 @@ impl Raft {
             // The support has resumed in the meantime, so the replica is bound again and must not become a
             // candidate.
             VoteResult::Won if self.is_supporting() => self.rejoin(self.now),
+            VoteResult::Won if !self.covers_forgotten_entries(self.log.last_mark()) => {}
             VoteResult::Won => self.become_candidate(false),
             VoteResult::Lost => self.become_follower(self.term, None),
             VoteResult::Pending => {}

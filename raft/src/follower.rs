@@ -91,9 +91,9 @@ impl Follower {
 impl Raft {
     // --- votes
 
-    /// Whether a log that ends at `last` is at least as up to date as ours (paper §5.4.1).
+    /// Whether a log that ends at `last` is at least as up to date as ours is, or may have been (paper §5.4.1).
     fn is_up_to_date(&self, last: Mark) -> bool {
-        last >= self.log.last_mark()
+        last >= self.log.last_mark() && self.covers_forgotten_entries(last)
     }
 
     /// Whether this replica can still vote for `candidate` in the current term.
@@ -118,7 +118,7 @@ impl Raft {
                 self.become_follower(self.term, None);
             }
         } else {
-            if would_vote {
+            if would_vote && last < self.log.last_mark() {
                 // The candidate's log is behind ours. This replica may be the only one that can win, so it
                 // campaigns now.
                 self.schedule_campaign(self.now);
@@ -376,7 +376,8 @@ impl Raft {
     /// immediately, without PreVote.
     pub(crate) fn on_timeout_now(&mut self, from: ReplicaId) {
         let is_from_leader = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(from));
-        if is_from_leader && self.members.current.is_voter(self.id) && self.may_campaign() {
+        let is_able = self.may_campaign() && self.covers_forgotten_entries(self.log.last_mark());
+        if is_from_leader && self.members.current.is_voter(self.id) && is_able {
             self.become_candidate(true);
         }
     }

@@ -176,6 +176,7 @@ mod support;
 mod timer;
 mod tuning;
 mod types;
+mod unconfirmed;
 mod validation;
 mod vouch;
 mod writes;

@@ -142,6 +142,12 @@ bugs! {
     AckBeforeDurable: Cluster,
     /// Every corrupt frame is treated as a torn tail.
     TornTailIgnored: Cluster,
+    /// Recovery does not rebuild a damaged block from its frame's parity.
+    ParityIgnored: Cluster,
+    /// A log that ends before its recorded progress is accepted.
+    LostEndAccepted: Cluster,
+    /// A spare segment is recreated or recycled while the progress file still names it.
+    NamedSegmentRecreated: OwnTest,
     /// WAL streams from an earlier core count are deleted once the first core has settled, instead of all cores.
     SettledEarly: Cluster,
     /// If two older streams contain a shard, recovery uses the first instead of the one that the shard moved to.
@@ -153,6 +159,10 @@ bugs! {
     // --- nodes
     /// A node that runs on a stale copy of its data directory is allowed to rejoin.
     OlderCopyTaken: Cluster,
+    /// A node ignores that a peer has heard a later tick of it than its directory has.
+    LaterTickIgnored: Cluster,
+    /// A replica in a copied directory votes like any other.
+    CopyTrusted: Cluster,
     /// A move promotes its learner as soon as it responds, before it has caught up.
     LearnerVotesUnfed: Elastic,
     /// A move starts without checking the membership epoch.

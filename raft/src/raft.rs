@@ -29,6 +29,7 @@ use crate::status::RoleKind;
 use crate::support::Tie;
 use crate::timer::{ElectionTimer, Overruns};
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term, WriteId};
+use crate::unconfirmed::Unconfirmed;
 use crate::writes::{Ballot, Writes};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -88,6 +89,8 @@ pub struct Raft {
     /// would make every replica 8 bytes larger.
     pub(crate) leader_heard_at: Nanos,
     pub(crate) faults: Faults,
+    /// Set if the replica's storage is a copy: see `unconfirmed.rs`.
+    pub(crate) unconfirmed: Option<Box<Unconfirmed>>,
     /// What this replica has promised to leaders.
     pub(crate) promise: Promise,
     /// The link to the support for its leader's core: see `support.rs`.
@@ -180,6 +183,7 @@ impl Raft {
             timer: ElectionTimer::new(now, seed, &config),
             leader_heard_at: Nanos::MAX,
             faults: Faults::default(),
+            unconfirmed: None,
             promise: Promise::default(),
             tie: None,
             released: None,

@@ -32,6 +32,10 @@ impl Raft {
             return Err(nonsense);
         }
 
+        if let Body::PreVote { last } = message.body {
+            self.record_log_end(from, last);
+        }
+
         // A tied replica rejects the pre-vote and calls its leader (rule 7 of `support.rs`). That leader's core is
         // alive, but the leader itself may be gone or may have lost its quorum.
         if matches!(message.body, Body::PreVote { .. }) && self.is_supporting() {

@@ -297,6 +297,7 @@ fn example_boot_record() -> BootRecord {
         knew_splits: true,
         may_roll_back: true,
         has_frames: true,
+        has_progress: true,
         id_cores: 8,
         founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },
         stage: BootstrapStage::Bootstrapped,

@@ -92,8 +92,6 @@ impl<'a> NodeProcesses<'a> {
 
     /// Adds a node to the cluster with `floe node --join`.
     pub fn join(&mut self) -> Result<(), BenchError> {
-        // Once other nodes have joined, the first node must also restart with `--join` instead of `--new`.
-        self.flags[0] = vec!["--join".into(), self.endpoints()];
         self.add("", &["--join", &self.endpoints()])
     }
 

@@ -28,6 +28,7 @@
 //! | 3 | The directory was created by a release that supports splits. |
 //! | 4 | Unused. |
 //! | 5 | Each stream in which the node has settled has a frame. Before release 0.6, an idle core might write none. |
+//! | 6 | The last start has created a progress file. Release 0.6 clears this bit. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -44,6 +45,7 @@ const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 const FLAG_HAS_FRAMES: u32 = 1 << 5;
+const FLAG_HAS_PROGRESS: u32 = 1 << 6;
 
 /// Why a file is not a valid boot record. The message is meant to follow the file's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -192,6 +194,8 @@ pub struct BootRecord {
     pub may_roll_back: bool,
     /// Whether each of the [settled streams](BootRecord::settled_streams) is known to have a frame.
     pub has_frames: bool,
+    /// Whether the last start has created a progress file.
+    pub has_progress: bool,
     /// The stream sets, oldest first. The last one is in use, and the others are waiting to be removed.
     pub sets: Vec<StreamSet>,
 }
@@ -246,7 +250,8 @@ impl BootRecord {
         out.put_u32_le(self.format_version());
         let flags = if self.settled { FLAG_SETTLED } else { 0 }
             | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
-            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 };
+            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 }
+            | if self.has_progress { FLAG_HAS_PROGRESS } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
@@ -352,6 +357,7 @@ impl BootRecord {
             knew_splits,
             may_roll_back: version < VERSION_WITHOUT_ROLLBACK,
             has_frames: flags & FLAG_HAS_FRAMES != 0,
+            has_progress: flags & FLAG_HAS_PROGRESS != 0,
             sets,
         })
     }
@@ -384,6 +390,7 @@ pub(crate) mod tests {
             knew_splits: true,
             may_roll_back: true,
             has_frames: true,
+            has_progress: true,
             sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
         }
     }

@@ -16,6 +16,7 @@
 //! | [`views`] | the read-only states that a core publishes or holds for readers |
 //! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
 //! | [`protocol`] | the messages between processes, and their encodings |
+//! | [`progress`] | the file that exposes a WAL without its end, or an older copy of a directory |
 //! | [`op`] | requests and their responses |
 //! | [`placement`] | cluster management: the registry, the placement driver, the planner and recovery |
 //!
@@ -36,6 +37,7 @@ pub mod merge;
 pub mod metrics;
 pub mod op;
 pub mod placement;
+pub mod progress;
 pub mod protocol;
 pub mod routing;
 pub mod scan_options;

@@ -17,7 +17,7 @@
 //! | `peers` | tracks connections, and receives and sends frames |
 //! | `replicas` | connects the replicas to the WAL, to their files and to each other |
 //! | `cluster` | reports to the placement driver, executes its orders, and hosts it |
-//! | `monitoring`, `shard_log` | watches the disk and the load, publishes metrics, and logs what replicas do |
+//! | `monitoring`, `shard_log` | watches the disk and the load, records progress, publishes metrics, and logs what replicas do |
 //! | `stopping` | shuts the core down |
 //!
 //! # Invariants
@@ -54,6 +54,7 @@ use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Response};
 use crate::placement::ClusterState;
+use crate::progress::NodeProgress;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::tuning::{CoreTuning, Shortcuts};
 use crate::views::read_cell::ReadCells;
@@ -109,6 +110,8 @@ pub struct WorkerConfig {
     pub metrics: Arc<CoreMetrics>,
     /// What the node's cores share.
     pub node_budgets: Arc<node_budgets::NodeBudgets>,
+    /// The node's progress file.
+    pub progress: Arc<NodeProgress>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
     /// The results of the node's file calls.
@@ -298,6 +301,7 @@ impl Worker {
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk)? {
                     let record = Arc::new(record);
+                    self.config.progress.open(boot.take_progress());
                     if let Some(cluster_state) = &self.config.cluster_state {
                         cluster_state.on_boot(&record);
                     }
@@ -332,7 +336,13 @@ impl Worker {
     }
 
     fn enter_starting(&mut self, record: Arc<BootRecord>, effects: &mut Effects) {
-        let start = Start::new(self.config.me.core, self.config.cores, &record, &mut effects.disk);
+        let start = Start::new(
+            self.config.me.core,
+            self.config.cores,
+            &record,
+            self.config.progress.clone(),
+            &mut effects.disk,
+        );
         self.phase = Phase::Starting(Box::new(start), record);
     }
 

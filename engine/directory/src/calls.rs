@@ -147,6 +147,12 @@ impl DiskExecutor {
             DiskCall::SyncDir { dir } => {
                 done(self.retry_while_out_of_descriptors(|| sync_dir(&self.path(&dir))))
             }
+            DiskCall::Identify { path } => {
+                let path = self.path(&path);
+                let identify =
+                    || Ok(DiskDone::Identified { inode: path.stat()?.inode, born_at_ns: path.birth_time()? });
+                identify().map_err(|error| disk_error("inspecting", &path, &error))
+            }
             DiskCall::Read { path, offset, len } => {
                 let path = self.path(&path);
                 let fail = |error| disk_error(&format!("reading at {offset} of"), &path, &error);

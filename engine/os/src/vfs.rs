@@ -186,6 +186,11 @@ impl DataPath {
         self.call(Action::Inspect, |disk, path| disk.stat(path, false))
     }
 
+    /// Returns when the file was created, in nanoseconds since 1970, if that is known.
+    pub fn birth_time(&self) -> io::Result<Option<floe_raft::Nanos>> {
+        self.call(Action::Inspect, |disk, path| Ok(disk.birth_time(path)))
+    }
+
     /// Returns the entries of a directory, sorted by name.
     pub fn list(&self) -> io::Result<Vec<Self>> {
         let mut names: Vec<OsString> = self.call(Action::Inspect, |disk, path| disk.list(path))?;

@@ -233,8 +233,8 @@ table! {
     /// `heartbeat_interval`. "auto" = `election_timeout_max`. A shorter time fails over from a dead disk sooner, but
     /// also moves leaders during brief stalls.
     "wal.stuck_after": [config.wal.stuck_after], Time, 0..=ANY, Live;
-    /// An idle WAL is sealed after this time. Until then, corruption of its last writes looks like a torn write. A
-    /// shorter time costs more synced writes.
+    /// An idle WAL is sealed after this time, which proves that its last frames were durable. A shorter time costs more
+    /// synced writes.
     "wal.seal_after": [core.seal_after_ns], Time, MS..=1000 * MS, Live;
 
     /// Where the shards' state is kept. "memory": in memory, with periodic full snapshots. "lsm": in SSTables on disk.

@@ -51,8 +51,7 @@ impl EngineBuilder {
     /// Joins a running cluster through the nodes at these addresses. The cluster assigns the node's id. The node
     /// also needs [`listen`](Self::listen).
     ///
-    /// Use the same calls on later starts; the addresses do not need to be reachable then. A node that bootstrapped
-    /// a cluster alone must also be started this way once other nodes have joined it.
+    /// Use the same calls on later starts; the addresses do not need to be reachable then.
     pub fn join(mut self, addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         self.settings.config.join_at(&Vec::from_iter(addresses));
         self
@@ -133,9 +132,13 @@ impl EngineBuilder {
     /// # Errors
     /// The error names the setting, file or port that caused the failure, and says what to do.
     pub fn open(self) -> Result<Engine, OpenError> {
+        self.open_as(&super::Opening::default())
+    }
+
+    pub(crate) fn open_as(self, opening: &super::Opening) -> Result<Engine, OpenError> {
         match self.error {
             Some(error) => Err(error.into()),
-            None => Engine::open_observed(self.settings, self.machines, &super::Opening::default()),
+            None => Engine::open_observed(self.settings, self.machines, opening),
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::client::remote::Connector;
 use crate::config::{Config, Settings};
 use crate::error::{ClusterError, OpenError};
 use crate::tls::Keyring;
+use crate::transport::await_member_call;
 use floe_core::boot_record::{BootRecord, Founding};
 use floe_core::placement::{
     Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaRequest, MetaResponse, NodeInfo,
@@ -82,7 +83,9 @@ pub(super) fn resolve_identity(
         config.shards = founding.shards;
         founding
     } else {
-        check_not_lone_founder(config, copy.as_ref())?;
+        if let Some(listener) = listener {
+            check_no_cluster_calls(config, opening, dir, listener, keyring.as_ref())?;
+        }
         if !boundaries.is_empty() {
             config.shards = boundaries.len() as u32 + 1;
         }
@@ -156,20 +159,29 @@ fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenEr
     Ok(format!("{}:{}", listen.rsplit_once(':').map_or("", |(host, _)| host), bound.port()))
 }
 
-/// Rejects a single-founder configuration once other nodes have joined. If the directory were ever lost, that
-/// configuration would bootstrap a second cluster.
-fn check_not_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
-    let other = copy.and_then(|copy| copy.members().find(|other| other.node_info.node != config.node.0));
-    let is_lone_founder = config.members.len() <= 1;
-    match other {
-        Some(other) if is_lone_founder => Err(Failure::Boot(format!(
-            "other nodes have joined this one, so start it as they are started: with `--join {}`, or \
-             `Config::joining`. With its current configuration, it would bootstrap a second cluster if it lost its \
-             directory",
-            other.node_info.address
-        ))),
-        _ => Ok(()),
+/// Fails if a single founder is about to bootstrap a cluster, but is still a member of another one at this address.
+fn check_no_cluster_calls(
+    config: &Config,
+    opening: &Opening,
+    dir: &DataPath,
+    listener: &TcpListener,
+    keyring: Option<&Arc<Keyring>>,
+) -> Result<(), OpenError> {
+    let address = config.listen.clone().unwrap_or_default();
+    let is_address_new = address.ends_with(":0") || opening.is_address_new;
+    if config.members.len() > 1 || is_address_new || dir.join("node.floe").exists() {
+        return Ok(());
     }
+    opening.begin_step("checking that no other cluster has a member at this address");
+    let call = await_member_call(listener, config.node, keyring);
+    let Some(origin) = call.map_err(|source| OpenError::Listen { address, source })? else { return Ok(()) };
+    let node = config.node.0;
+    Err(Failure::Boot(format!(
+        "the directory is empty, but cluster {origin:032x} has its node {node} at this address, so no new cluster is \
+         started. Mount that node's directory. If it is lost, start with `--join` and another node's address, and then \
+         run `floe drain {node}`"
+    ))
+    .into())
 }
 
 /// Reads the boot record. Returns `None` if the directory is new.

@@ -1,13 +1,14 @@
 //! [`Gossip`]: exchanges the list of lost nodes with other nodes, on a thread of the registry watcher.
 //!
 //! A recovery from a lost majority declares some nodes permanently lost. One that comes back must learn of that, and so
-//! must every node that it could talk to (see `placement/recovery/losses.rs`).
+//! must every node that it could talk to (see `placement/recovery/losses.rs`). Each exchange also *calls* the member
+//! that it is meant for (`transport/member_call.rs`).
 
 use crate::client::remote::Connector;
 use floe_core::placement::ClusterState;
 use floe_core::placement::recovery::Losses;
 use floe_shard::NodeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 
 /// The number of addresses contacted in parallel, so that a dead one does not delay the others.
@@ -49,13 +50,18 @@ impl Gossip {
             return;
         }
 
-        let addresses = Vec::from_iter(BTreeSet::from_iter(nodes.into_values().chain(seeds())));
+        let members = nodes
+            .into_iter()
+            .map(|(node, address)| (address, (!cluster_state.is_gone(node)).then_some(node)));
+        let mut addresses = BTreeMap::from_iter(seeds().into_iter().map(|seed| (seed, None)));
+        addresses.extend(members);
+        let addresses = Vec::from_iter(addresses);
         for batch in addresses.chunks(CONCURRENT_PEERS_MAX) {
             thread::scope(|scope| {
                 // Failures are retried in a later pass.
-                let threads = Vec::from_iter(batch.iter().flat_map(|address| {
+                let threads = Vec::from_iter(batch.iter().flat_map(|(address, member)| {
                     let thread = thread::Builder::new().name("floe-gossip".into());
-                    thread.spawn_scoped(scope, || compare(connector, cluster_state, address))
+                    thread.spawn_scoped(scope, || compare(connector, cluster_state, address, *member))
                 }));
                 self.informed.extend(threads.into_iter().filter_map(|thread| thread.join().ok()?));
             });
@@ -64,8 +70,14 @@ impl Gossip {
 }
 
 /// Exchanges lists with the node at `address`. Returns its id if it responded.
-fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -> Option<NodeId> {
-    let (node, losses) = connector.compare_losses(address, cluster_state.origin(), cluster_state.losses())?;
+fn compare(
+    connector: &Connector,
+    cluster_state: &ClusterState,
+    address: &str,
+    member: Option<NodeId>,
+) -> Option<NodeId> {
+    let (node, losses) =
+        connector.compare_losses(address, cluster_state.origin(), member, cluster_state.losses())?;
     // With TLS, do not trust a node that has left the cluster, because anyone may hold its certificate by now.
     if connector.keyring.is_none() || !cluster_state.is_gone(node) {
         cluster_state.merge_losses(losses);

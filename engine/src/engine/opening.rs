@@ -14,6 +14,8 @@ use std::sync::Arc;
 pub struct Opening {
     /// Replaces the operating system's files.
     file_system: Option<Arc<dyn FileSystem>>,
+    /// Whether the operating system has just chosen the node's port, so that no other cluster can have a member there.
+    pub(super) is_address_new: bool,
     state: Mutex<OpeningState>,
 }
 
@@ -27,7 +29,11 @@ struct OpeningState {
 impl Opening {
     /// Returns a start whose data directory is `file_system`, for example to inject faults.
     pub fn on(file_system: Arc<dyn FileSystem>) -> Self {
-        Self { file_system: Some(file_system), state: Mutex::default() }
+        Self { file_system: Some(file_system), ..Self::default() }
+    }
+
+    pub(crate) fn at_new_address() -> Self {
+        Self { is_address_new: true, ..Self::default() }
     }
 
     /// Says what the start is doing, and whether its disk holds it up.

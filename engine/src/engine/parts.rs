@@ -146,6 +146,7 @@ impl NodeParts {
             disk: self.disk.clone(),
             file_calls: self.dir.monitor().clone(),
             node_budgets: self.node_budgets.clone(),
+            progress: self.stores.progress.clone(),
             descriptors_lacked: floe_os::open_files::lacked_here,
             cluster_state: Some(self.entry.cluster_state.clone()),
         }

@@ -1,4 +1,4 @@
-//! Keeps a node's connections and its on-disk copy of the registry up to date, using two threads.
+//! Keeps a node's connections and its on-disk copy of the registry up to date, using three threads.
 //!
 //! The *follow* thread watches the in-memory registry. It tells the gateway about membership changes, and saves the
 //! registry and the recovery state in the data directory.
@@ -7,6 +7,9 @@
 //! have been down when the other one joined or changed its address. Each node therefore exchanges addresses and
 //! registry copies directly with every member that it is not connected to. This does not involve the meta shard,
 //! which may be unable to elect a leader without those very connections.
+//!
+//! The *gossip* thread calls absent members once a second (`gossip.rs`). It has nothing else to wait for, because a
+//! founder listens for those calls for only two seconds.
 //!
 //! A node that already belongs to a cluster does not need its join addresses (the *seeds*) to respond, but it logs
 //! a warning if a different cluster responds at one of them.
@@ -18,6 +21,7 @@ use crate::config::Config;
 use crate::transport::gateway::Gateway;
 use floe_core::placement::{ClusterState, MetaRequest, MetaResponse};
 use floe_directory::cluster_notes::ClusterNotes;
+use floe_os::clock;
 use floe_os::vfs::DataPath;
 use std::io;
 use std::net::SocketAddr;
@@ -29,11 +33,11 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
-/// A handle to the two threads. Dropping it stops them.
+/// A handle to the threads. Dropping it stops them.
 pub(super) struct RegistryWatcher {
     until_dropped: Vec<Sender<()>>,
-    /// The follow thread, which is joined because it writes to the directory. The swap thread is not joined,
-    /// because it may be waiting for a dead node.
+    /// The follow thread, which is joined because it writes to the directory. The others are not joined,
+    /// because they may be waiting for a dead node.
     follower: Option<JoinHandle<()>>,
 }
 
@@ -51,11 +55,14 @@ impl RegistryWatcher {
         let (follows, following) = channel();
         let shared = cluster_state.clone();
         let seeds = Vec::from_iter(config.seeds().map(str::to_owned));
+        let (gossips, gossiping) = channel();
+        thread("gossip").spawn({
+            let (connector, shared, seeds) = (connector.clone(), shared.clone(), seeds.clone());
+            move || gossip(&connector, &shared, || resolve(&seeds, bound), &gossiping)
+        })?;
         thread("swap").spawn(move || {
             let mut unchecked = seeds.clone();
-            let mut gossip = Gossip::default();
             for pass in (0..).take_while(|&pass| pass == 0 || keeps_running(&swapping, SWAP_EVERY)) {
-                gossip.run_pass(&connector, &shared, || resolve(&seeds, bound));
                 if shared.lost_reason().is_none() {
                     swap(&connector, &shared, &seeds, bound, pass);
                 }
@@ -68,7 +75,7 @@ impl RegistryWatcher {
 
         let cluster_state = cluster_state.clone();
         let follower = thread("follow").spawn(move || follow(&cluster_state, &dir, &gateway, &following))?;
-        Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
+        Ok(Self { until_dropped: vec![gossips, swaps, follows], follower: Some(follower) })
     }
 }
 
@@ -84,6 +91,25 @@ impl Drop for RegistryWatcher {
 /// Sleeps for `pause`. Returns false, without waiting further, once the watcher has been dropped.
 fn keeps_running(until_dropped: &Receiver<()>, pause: Duration) -> bool {
     until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
+}
+
+fn gossip(
+    connector: &Connector,
+    cluster_state: &ClusterState,
+    seeds: impl Fn() -> Vec<String>,
+    until_dropped: &Receiver<()>,
+) {
+    let mut gossip = Gossip::default();
+    loop {
+        let began = clock::now();
+        gossip.run_pass(connector, cluster_state, &seeds);
+        if !keeps_running(
+            until_dropped,
+            SWAP_EVERY.saturating_sub(Duration::from_nanos(clock::now() - began)),
+        ) {
+            return;
+        }
+    }
 }
 
 fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until_dropped: &Receiver<()>) {

@@ -10,6 +10,7 @@
 use super::wal_patches::Patch;
 use super::{DirectorySurvey, OfflineError, lock, open, survey_locked};
 use bytes::Bytes;
+use floe_core::progress;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_os::vfs::DataPath;
 use floe_raft::{EntryKind, Membership};
@@ -134,9 +135,29 @@ pub fn salvage_directory(
     Ok(found)
 }
 
+/// Accepts that the WAL has lost its end, so that the node starts with the rest. Returns whether it had.
+///
+/// This deletes the progress file. The node then treats its directory as a copy, so replicas that have others cannot
+/// help to erase the lost writes there.
+///
+/// # Errors
+/// Fails if a node is running on the directory, or if the rest of its WAL is corrupt too.
+pub fn truncate_wal(dir: &Path) -> Result<bool, SalvageError> {
+    let dir = &open(dir)?;
+    let _lock = lock(dir, false)?;
+    if survey_locked(dir, &[], true)?.is_sound() {
+        return Ok(false);
+    }
+    if !survey_locked(dir, &[], false)?.is_sound() {
+        return Err(SalvageError::CorruptWal);
+    }
+    dir.join(progress::FILE).remove_file().and_then(|()| dir.sync()).map_err(SalvageError::Patch)?;
+    Ok(true)
+}
+
 /// Surveys the WAL. If it is corrupt only within snapshots, the result describes it as the patches would leave it.
 fn survey_with_patches(dir: &DataPath) -> Result<(DirectorySurvey, Vec<Patch>), SalvageError> {
-    let mut survey = survey_locked(dir, &[])?;
+    let mut survey = survey_locked(dir, &[], true)?;
     let mut patches = Vec::new();
     for stream in &survey.streams {
         let losses = stream.findings.iter().filter(|finding| finding.is_loss);
@@ -144,7 +165,7 @@ fn survey_with_patches(dir: &DataPath) -> Result<(DirectorySurvey, Vec<Patch>), 
             .extend(losses.filter_map(|finding| Patch::of(dir, survey.record.store_uuid, stream, finding)));
     }
     if !patches.is_empty() {
-        survey = survey_locked(dir, &patches)?;
+        survey = survey_locked(dir, &patches, true)?;
     }
     if survey.is_sound() { Ok((survey, patches)) } else { Err(SalvageError::CorruptWal) }
 }

@@ -357,14 +357,19 @@ impl AcceptorState {
         }
         let own = self.stores.introduce(own, hello.node);
         self.stores.judge(&own, hello)?;
-        Ok(own)
+        Ok(self.stores.with_known_tick(own, hello))
     }
 
     /// Reads the dialer's *final verdict*, which accepts or rejects this node's hello.
     fn read_final_verdict(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
         match HelloResponse::parse(&bytes)? {
-            HelloResponse::Accepted(_) => Ok(()),
+            HelloResponse::Accepted(verdict) => {
+                self.stores.check_own_tick(self.own.node, &verdict).map_err(|(_, text)| {
+                    self.maybe_leave_peers();
+                    HandshakeError::Rejected { node: hello.node, core: hello.core, kind: hello.kind, text }
+                })
+            }
             HelloResponse::SendPostscript => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
             HelloResponse::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);

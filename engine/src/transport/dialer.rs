@@ -106,7 +106,7 @@ impl DialSetup {
             let verdict = self.check(&own, &hello).and_then(|()| stores.record(&hello));
             if own.sends_final_verdict(&hello) {
                 let final_message = match &verdict {
-                    Ok(()) => HelloResponse::Accepted(own),
+                    Ok(()) => HelloResponse::Accepted(stores.with_known_tick(own, &hello)),
                     Err((code, text)) => HelloResponse::Refused { code: *code, text: text.clone() },
                 };
                 channel

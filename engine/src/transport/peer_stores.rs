@@ -24,6 +24,7 @@
 
 use super::{Hello, RejectionCode};
 use floe_core::placement::{ClusterState, NodeRecord};
+use floe_core::progress::NodeProgress;
 use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_directory::peers::{self, FILE, PeerStoresError};
 use floe_os::throttled;
@@ -63,6 +64,8 @@ pub struct PeerStores {
     met: Mutex<BTreeMap<NodeId, Hello>>,
     /// Provides the node's copy of the registry.
     cluster_state: Option<Arc<ClusterState>>,
+    /// The ticks of this node and of its peers, which the cores record.
+    pub(crate) progress: Arc<NodeProgress>,
 }
 
 impl PeerStores {
@@ -88,6 +91,7 @@ impl PeerStores {
             rejections: Mutex::default(),
             met: Mutex::default(),
             cluster_state: None,
+            progress: Arc::default(),
         })
     }
 
@@ -201,6 +205,7 @@ impl PeerStores {
             self.mark_stale(text);
         }
         verdict?;
+        self.check_own_tick(own.node, peer)?;
 
         let judge = |record: Option<&NodeRecord>| {
             record.map_or(Ok(()), |record| check_against_registry(record, peer))
@@ -210,6 +215,21 @@ impl PeerStores {
             cluster_state.on_registry_mismatch(peer.node);
         }
         verdict
+    }
+
+    /// Adds to this node's hello the latest tick that it has heard from the sender of `peer`.
+    pub(super) fn with_known_tick(&self, own: Hello, peer: &Hello) -> Hello {
+        Hello { known_tick: self.progress.heard(peer.node, peer.store_uuid), ..own }
+    }
+
+    /// Marks the directory of this node, `own`, as stale if a peer has heard a later tick than the directory has.
+    pub(super) fn check_own_tick(&self, own: NodeId, peer: &Hello) -> Result<(), HelloRejection> {
+        if !self.progress.is_behind(peer.known_tick) {
+            return Ok(());
+        }
+        let rejection = PeerIncarnations::default().older_copy_rejection(own);
+        self.mark_stale(&rejection.1);
+        Err(rejection)
     }
 
     /// Records a peer that is about to be connected. Blocks on disk I/O if that changes the record.

@@ -17,8 +17,9 @@ use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segmen
 use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
 use crate::WalSettings;
 use crate::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
-use floe_raft::Nanos;
+use floe_raft::{Nanos, if_planted};
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 /// The delay before retrying after the disk was full.
 const RETRY_NS: Nanos = 100_000_000;
@@ -42,6 +43,8 @@ pub(super) struct SegmentAllocator {
     last_segment_bytes: u64,
     /// New segments do not grow beyond this size.
     pub growth_limit_bytes: u64,
+    /// The segments that the progress file could name after a crash, if there is such a file (`progress.rs`).
+    pub named: Option<RangeInclusive<u64>>,
     /// Files with lower ids were created under a larger `segment_bytes_max`.
     first_id_since_shrink: u64,
     /// Ascending ids, all above that of the segment in use.
@@ -73,6 +76,8 @@ const ZERO_FILL_NS_PER_BYTE: Nanos = 16;
 /// The progress of the segment that is being prepared.
 enum AllocationStep {
     Idle,
+    /// The progress file still names this segment, so its file must not change yet.
+    AwaitingProgress(SegmentFile),
     Creating(SegmentFile),
     /// A file from the pool (the second field) is being renamed to the new segment (the first). The segment keeps its
     /// planned size until that succeeds, because a crash may have left the file at a length that `Create` cannot write.
@@ -112,6 +117,7 @@ impl SegmentAllocator {
             boot_start,
             last_segment_bytes: 0,
             growth_limit_bytes: u64::MAX,
+            named: None,
             first_id_since_shrink: 0,
             ready: VecDeque::new(),
             pool: recovered.reusable_now.clone(),
@@ -140,16 +146,28 @@ impl SegmentAllocator {
     /// Takes the next segment, if it is ready and has room for a frame of `frame_bytes` bytes.
     pub fn take(&mut self, frame_bytes: u64) -> Option<SegmentFile> {
         self.waiting_frame_bytes = frame_bytes;
-        let next = self.ready.front()?;
-        // Segments must be used in the order of their ids, so wait if an earlier one is being prepared again.
-        if self.in_preparation().is_some_and(|file| file.id < next.id) || next.bytes - FRAMES_AT < frame_bytes
-        {
+        let next = self.next_ready()?;
+        let is_named = self.named.as_ref().is_none_or(|named| next.id <= *named.start());
+        if !is_named || next.bytes - FRAMES_AT < frame_bytes {
             return None;
         }
+        let is_first_and_small = next.id == self.first_id && next.bytes <= LIGHT_BYTES;
         self.waiting_frame_bytes = 0;
         // The log stays light only while it uses this boot's first, small segment.
-        self.is_light &= next.id == self.first_id && next.bytes <= LIGHT_BYTES;
+        self.is_light &= is_first_and_small;
         self.ready.pop_front()
+    }
+
+    /// Returns the next segment if it is ready. Segments are used in the order of their ids, so it is not while an
+    /// earlier one is being prepared again.
+    pub fn next_ready(&self) -> Option<&SegmentFile> {
+        self.ready.front().filter(|next| self.in_preparation().is_none_or(|file| file.id > next.id))
+    }
+
+    /// Whether the progress file could name this segment, or a later one.
+    fn may_be_named(&self, id: u64) -> bool {
+        if_planted!(Bug::NamedSegmentRecreated => return false);
+        self.named.as_ref().is_some_and(|named| id <= *named.end())
     }
 
     /// Whether no boot has needed more than one segment of [`LIGHT_BYTES`].
@@ -185,6 +203,11 @@ impl SegmentAllocator {
 
     /// Starts to prepare the next segment and to remove surplus files, if either is due.
     pub fn advance(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        // Until this boot has recorded its progress, the file may name a spare of the previous boot, which is in the
+        // pool.
+        if self.may_be_named(u64::MAX) {
+            return;
+        }
         self.remove_oversized(ops, calls);
         if self.waiting_frame_bytes == 0 && matches!(self.step, AllocationStep::Creating(_)) {
             // A driver may create a file slowly while no frame is waiting for it, so that time does not count as a
@@ -201,6 +224,12 @@ impl SegmentAllocator {
         if matches!(self.step, AllocationStep::Idle)
             && let Some(file) = self.plan_next_segment()
         {
+            self.step = AllocationStep::AwaitingProgress(file);
+        }
+        if let AllocationStep::AwaitingProgress(file) = &self.step
+            && !self.may_be_named(file.id)
+        {
+            let file = file.clone();
             self.start(now, file, ops, calls);
         }
         self.trim_pool(now, ops, calls);
@@ -326,7 +355,9 @@ impl SegmentAllocator {
                 result?;
                 AllocationStep::AwaitingRetry(file, now + RETRY_NS)
             }
-            AllocationStep::Idle | AllocationStep::AwaitingRetry(..) => {
+            AllocationStep::Idle
+            | AllocationStep::AwaitingProgress(_)
+            | AllocationStep::AwaitingRetry(..) => {
                 unreachable!("no allocation step was in flight")
             }
         };
@@ -415,7 +446,8 @@ impl SegmentAllocator {
     fn in_preparation(&self) -> Option<&SegmentFile> {
         match &self.step {
             AllocationStep::Idle => None,
-            AllocationStep::Creating(file)
+            AllocationStep::AwaitingProgress(file)
+            | AllocationStep::Creating(file)
             | AllocationStep::Renaming(file, _)
             | AllocationStep::WritingHeader(file)
             | AllocationStep::SyncingDirectory(file)
@@ -462,7 +494,9 @@ impl SegmentAllocator {
     /// for filling it with zeros is added.
     pub fn waiting_since(&self) -> Option<Nanos> {
         match &self.step {
-            AllocationStep::Idle | AllocationStep::AwaitingRetry(..) => None,
+            AllocationStep::Idle
+            | AllocationStep::AwaitingProgress(_)
+            | AllocationStep::AwaitingRetry(..) => None,
             AllocationStep::Creating(file) => Some(self.step_started_at + file.bytes * ZERO_FILL_NS_PER_BYTE),
             _ => Some(self.step_started_at),
         }

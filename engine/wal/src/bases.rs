@@ -114,9 +114,9 @@ impl Bases {
 }
 
 /// The space that a snapshot of `len` bytes is assumed to take. Snapshots are finished one at a time, so in a quiet
-/// WAL each may get a frame of its own, which is padded to whole blocks.
+/// WAL each may get a frame of its own, which is padded to whole blocks and has a parity block.
 pub(super) fn snapshot_space(len: usize) -> u64 {
-    len.next_multiple_of(BLOCK) as u64
+    if len == 0 { 0 } else { (len.next_multiple_of(BLOCK) + BLOCK) as u64 }
 }
 
 fn table_index(shard: ShardId) -> Option<usize> {

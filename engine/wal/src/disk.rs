@@ -21,6 +21,8 @@ pub const BLOCK: usize = 4096;
 pub enum OpOwner {
     /// The node's boot record.
     Boot,
+    /// The node's part of the progress file.
+    Progress,
     /// Recovery of the stream with this id.
     Recovery(u32),
     /// The WAL writer.
@@ -93,6 +95,11 @@ pub enum DiskCall {
         /// The directory.
         dir: DiskPath,
     },
+    /// Returns `Identified`.
+    Identify {
+        /// The file.
+        path: DiskPath,
+    },
     /// Reads `len` bytes, or fewer at the end of the file. It returns `Read`, with a buffer that is aligned to at
     /// least 8 bytes.
     Read {
@@ -153,6 +160,7 @@ impl fmt::Debug for DiskCall {
             Self::Rename { from, to } => write!(f, "Rename {from} -> {to}"),
             Self::Remove { path } => write!(f, "Remove {path}"),
             Self::SyncDir { dir } => write!(f, "SyncDir {dir}"),
+            Self::Identify { path } => write!(f, "Identify {path}"),
             Self::Read { path, offset, len } => write!(f, "Read {path} {offset}+{len}"),
             Self::Write { path, offset, data } => write!(f, "Write {path} {offset}+{}", data.len()),
             Self::Save { path, .. } => write!(f, "Save {path}"),
@@ -180,6 +188,13 @@ pub enum DiskDone {
     Done,
     /// What a `List` found, sorted by name.
     Listed(Vec<DirEntry>),
+    /// What distinguishes a file from its copies.
+    Identified {
+        /// Its inode number.
+        inode: u64,
+        /// When it was created, in nanoseconds since 1970, if the file system records that.
+        born_at_ns: Option<u64>,
+    },
     /// What a `Read` found, or a `Serialize` produced.
     Read(Bytes),
     /// How many bytes a `Save` wrote.

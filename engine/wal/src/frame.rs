@@ -9,7 +9,7 @@
 //! its frame is issued, so it is a checksum of the header without the two checksums that depend on the records.
 
 use super::FrameSeq;
-use super::layout::{all_zero, checksum, mix, put_u32, put_u64, u32_at, u64_at};
+use super::layout::{all_zero, checksum, mix, put_u32, put_u64, u32_at, u64_at, xor_blocks};
 use super::record::{self, Item, RECORD_HEAD, RecordFault};
 use crate::Gather;
 use crate::disk::{BLOCK, Recipe};
@@ -18,6 +18,8 @@ use floe_shard::ShardId;
 /// The length of a frame's header. The records follow it directly.
 pub const FRAME_HEAD: usize = 72;
 const MAGIC: u32 = u32::from_le_bytes(*b"floe");
+/// The frame ends with a parity block (`parity.rs`).
+pub(super) const FLAG_PARITY: u32 = 1;
 const LINK_AT: std::ops::Range<usize> = 8..68;
 const _: () = assert!(FRAME_HEAD.is_multiple_of(8), "records must be aligned to 8 bytes");
 
@@ -40,7 +42,7 @@ pub struct FrameHeader {
     pub records: u32,
     /// The limit K under which it was issued: `seq <= durable + K`.
     pub frames_in_flight: u32,
-    /// No flags are defined yet. A version that does not know a set bit rejects the frame.
+    /// Bit 0 says that it has a parity block. A version that does not know a set bit rejects the frame.
     pub flags: u32,
     /// The link of the previous frame. In a boot's first frame, that is the last frame of the earlier boots.
     pub previous: u32,
@@ -49,9 +51,19 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Length of the frame in the file, padding included.
+    /// Length of the frame in the file, padding and parity included.
     pub fn frame_bytes(&self) -> u64 {
-        frame_bytes(self.body_bytes as usize)
+        frame_bytes(self.body_bytes as usize, self.has_parity())
+    }
+
+    /// Whether the frame ends with a parity block.
+    pub fn has_parity(&self) -> bool {
+        self.flags & FLAG_PARITY != 0
+    }
+
+    /// Length of the frame without its parity.
+    fn data_bytes(&self) -> usize {
+        frame_bytes(self.body_bytes as usize, false) as usize
     }
 
     /// Whether this frame proves that the frame `earlier` had been durable, and so may have been acknowledged.
@@ -83,8 +95,8 @@ impl FrameHeader {
 }
 
 /// Length in the file of a frame with `body` bytes of records.
-pub fn frame_bytes(body: usize) -> u64 {
-    (FRAME_HEAD + body).next_multiple_of(BLOCK) as u64
+pub fn frame_bytes(body: usize, has_parity: bool) -> u64 {
+    ((FRAME_HEAD + body).next_multiple_of(BLOCK) + usize::from(has_parity) * BLOCK) as u64
 }
 
 pub(super) fn record_seed(salt: u64, seq: FrameSeq, offset: u64) -> u64 {
@@ -134,8 +146,7 @@ pub struct FrameFault {
 /// Parses the records of a frame, given all its bytes. Never panics.
 ///
 /// # Errors
-/// If any byte of the frame, including its padding, differs from what was written, or if a later version wrote the
-/// frame.
+/// If any byte of the records or of the padding differs from what was written, or if a later version wrote the frame.
 pub fn parse_frame(
     header: &FrameHeader,
     salt: u64,
@@ -159,11 +170,11 @@ pub(super) fn parse_frame_for(
     if bytes.len() as u64 != header.frame_bytes() {
         return corrupt("the file ends in the middle of a frame", Vec::new());
     }
-    if header.flags != 0 {
+    if header.flags & !FLAG_PARITY != 0 {
         let fault = RecordFault::Unknown(format!("frame flags {:#x}", header.flags));
         return Err(FrameFault { fault, shards: Vec::new() });
     }
-    if !all_zero(&bytes[body_end..]) {
+    if !all_zero(&bytes[body_end..header.data_bytes()]) {
         return corrupt("a frame's padding is not zero", Vec::new());
     }
 
@@ -225,6 +236,7 @@ impl Recipe for FrameRecipe {
 
     fn encode_into(&self, buffer: &mut [u8]) {
         assert_eq!(buffer.len(), self.len(), "the buffer must have the frame's length");
+        let (buffer, parity) = buffer.split_at_mut(self.header.data_bytes());
         let mut at = FRAME_HEAD;
         let body_end = FRAME_HEAD + self.header.body_bytes as usize;
         self.body.copy_to(&mut buffer[at..body_end]);
@@ -244,5 +256,9 @@ impl Recipe for FrameRecipe {
         put_u32(buffer, 68, checksum(self.salt, &crcs));
         let crc = checksum(mix(self.salt, self.offset), &buffer[8..FRAME_HEAD]);
         put_u32(buffer, 4, crc);
+
+        if self.header.has_parity() {
+            xor_blocks(buffer, parity);
+        }
     }
 }

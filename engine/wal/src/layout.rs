@@ -4,6 +4,8 @@
 //! their data directory, stream, segment, frame and offset. Intact bytes in the wrong place therefore fail the
 //! check, for example old frames in a recycled file, or a frame that a client has stored as a value.
 
+use crate::disk::BLOCK;
+
 /// The number at `at`; the caller has checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
@@ -42,6 +44,22 @@ pub(super) fn put_u128(bytes: &mut [u8], at: usize, number: u128) {
 pub(super) fn all_zero(bytes: &[u8]) -> bool {
     let (words, rest) = bytes.as_chunks::<8>();
     words.iter().all(|&word| word == [0; 8]) && rest.iter().all(|&byte| byte == 0)
+}
+
+/// XORs `bytes` into `sum`, up to the length of the shorter one.
+pub(super) fn xor_into(sum: &mut [u8], bytes: &[u8]) {
+    for (sum, byte) in sum.iter_mut().zip(bytes) {
+        *sum ^= byte;
+    }
+}
+
+/// Sets `sum` to the XOR of all blocks in `blocks`.
+pub(super) fn xor_blocks(blocks: &[u8], sum: &mut [u8]) {
+    let (first, rest) = blocks.split_at(BLOCK);
+    sum.copy_from_slice(first);
+    for block in rest.as_chunks::<BLOCK>().0 {
+        xor_into(sum, block);
+    }
 }
 
 /// `len` rounded up to 8.

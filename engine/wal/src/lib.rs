@@ -33,8 +33,8 @@
 //! frame (one aligned write; header CRC seeded with salt and offset):
 //!    0 | magic 4 | header CRC 4 over 8..72 |
 //!    8 | segment id 8 | sequence 8 | durable sequence 8 | boot epoch 8 | oldest needed segment 8 |
-//!   48 | body bytes 4 | records 4 | K 4 | flags 4 | previous frame's link 4 | CRC of record CRCs 4 |
-//!   72 | record | record | ... | zeros up to the next block |
+//!   48 | body bytes 4 | records 4 | K 4 | flags 4: 1 = parity | previous frame's link 4 | CRC of record CRCs 4 |
+//!   72 | record | record | ... | zeros up to the next block | parity: the XOR of the other blocks 4096 |
 //!        link = checksum of bytes 8..68
 //!
 //! record (8-aligned; CRC seeded with salt, frame sequence, offset):
@@ -81,12 +81,15 @@
 //! least `s`, or is K or more frames after `s`. If there is one, the log is corrupt. Otherwise `s` is a torn write,
 //! and the log ends before it. `writer.rs` has an example.
 //!
-//! A `Seal` record is written when the log is idle and at a clean shutdown, to prove all frames before it. A
-//! corrupt frame can therefore be mistaken for a torn write only if it is one of the last K frames and no seal
-//! follows it.
+//! A `Seal` record is written when the log is idle and at a clean shutdown, to prove all frames before it. Nothing in
+//! the log can prove its last frames, so two more mechanisms protect them:
 //!
-//! No frame can reveal that the entire newest segment is missing. So the header of each spare segment names the
-//! segment that was in use when the spare was prepared.
+//! - A frame's parity block rebuilds any one damaged block (`parity.rs`).
+//! - The writer records its newest segment and its last durable frame in another file (`progress.rs`). A log that ends
+//!   earlier is corrupt. The header of each spare segment also names the segment that was in use when it was prepared.
+//!
+//! Corruption is therefore mistaken for a torn write only if it destroys several blocks of a frame from the last second
+//! before a crash, and all frames that prove it.
 //!
 //! A corrupt log keeps the node from starting, rather than being truncated, so that acknowledged data is never
 //! discarded. The error names the file, the offset and the affected shards.
@@ -116,7 +119,9 @@ pub mod frame;
 mod gather;
 mod layout;
 mod ops;
+mod parity;
 mod pins;
+mod progress;
 pub mod record;
 mod recovered;
 mod recovery;
@@ -125,6 +130,7 @@ mod reseal;
 mod scan;
 pub mod segment;
 mod settings;
+pub mod slots;
 mod stats;
 mod survey;
 #[cfg(test)]
@@ -134,6 +140,7 @@ mod writer;
 pub use commit_delay::DiskQueue;
 pub use gather::{COPY_BYTES_MAX, Gather};
 pub use layout::salt;
+pub use progress::StreamProgress;
 pub use recovered::{LOST_DATA_ADVICE, Recovered, RecoveredSegments, RecoveryError};
 pub use recovery::Recovery;
 pub use reseal::{ResealedFrame, reseal};
@@ -143,6 +150,7 @@ pub use survey::{Finding, ReadOnlyDisk, SegmentSurvey, Survey, survey, survey_st
 pub use writer::Wal;
 
 use crate::disk::DiskPath;
+use crate::slots::SlotPair;
 use floe_raft::Nanos;
 
 /// A frame's sequence number, counted from 1 over the whole life of its stream. No number is used twice.
@@ -177,6 +185,10 @@ pub struct WalConfig {
     pub spares: u32,
     /// The stream is sealed after this time without a write.
     pub seal_idle_ns: Nanos,
+    /// Whether frames end with a parity block. Release 0.6 cannot read such frames.
+    pub has_parity: bool,
+    /// Where the stream's [`StreamProgress`] is recorded, if anywhere.
+    pub progress: Option<SlotPair>,
 }
 
 impl WalConfig {
@@ -193,6 +205,8 @@ impl WalConfig {
             frame_bytes_max: 4 << 20,
             spares: 2,
             seal_idle_ns: 10_000_000,
+            has_parity: true,
+            progress: None,
         }
     }
 }

@@ -10,6 +10,8 @@ pub(super) enum OpPurpose {
     Frame(u64),
     /// A step in preparing a segment.
     SegmentAllocator,
+    /// A record of the stream's progress.
+    Progress,
     /// The removal of an unneeded file of this size.
     Remove(u64),
 }
@@ -58,6 +60,7 @@ fn target(call: &DiskCall) -> (DiskPath, u64) {
         | DiskCall::Create { path, .. }
         | DiskCall::Rename { to: path, .. }
         | DiskCall::Remove { path }
+        | DiskCall::Identify { path }
         | DiskCall::Save { path, .. }
         | DiskCall::Serialize { path, .. } => (path.clone(), 0),
         DiskCall::Run { .. } => unreachable!("the WAL runs no jobs"),

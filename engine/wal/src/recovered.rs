@@ -37,6 +37,17 @@ pub enum RecoveryError {
         /// What is wrong.
         reason: &'static str,
     },
+    /// The log ends earlier than its recorded progress.
+    #[error(
+        "the write-ahead log has lost its end: {file}: {what}, according to progress.floe. Restore the file. \
+         {LOST_DATA_ADVICE}, or accept the loss of the last writes with `floe salvage --truncate-wal`"
+    )]
+    Truncated {
+        /// The segment that is missing, or lacks frames.
+        file: DiskPath,
+        /// What is wrong.
+        what: String,
+    },
     /// The files belong to another data directory or stream.
     #[error("{file} at offset 0 belongs to store {:032x}, stream {}, not to store {:032x}, stream {}. \
          Check which disk is mounted at the data directory", found.0, found.1, expected.0, expected.1)]
@@ -84,6 +95,8 @@ pub struct Recovered {
     pub boot_epoch: u64,
     /// Where the log ends.
     pub end: StreamEnd,
+    /// The ids of all segments with a valid header, including spares.
+    pub segment_ids: Vec<u64>,
     /// The next boot's first sequence, higher than any that the last boot can have issued.
     pub seq_next: FrameSeq,
     /// The files and pins that the writer takes over.

@@ -3,7 +3,8 @@
 //! 1. It lists the directory, reads the segment headers, and groups the files into *runs*, one per boot
 //!    (`scan.rs`).
 //! 2. It reads all frames in order and replays their records (`replay.rs`). For every boot but the newest, the next
-//!    boot has recorded the exact end, so any shortfall is corruption.
+//!    boot has recorded the exact end, so any shortfall is corruption. A frame with one damaged block is rebuilt from
+//!    its parity (`recovery/frames.rs`).
 //! 3. Where the newest boot's scan stops, at frame `s`, it looks ahead for valid frame headers with higher sequence
 //!    numbers. A header proves that `s` had been durable if it records a durable sequence of at least `s`, or if it
 //!    is K or more frames after `s`, where K is the limit on frames in flight that it records. In that case the log is
@@ -11,13 +12,13 @@
 //!    after it were in flight and never acknowledged. Every log ends like this, even after a clean shutdown.
 //! 4. It rewrites the *unproven* frames, which are part of the log although no later header proves them durable. They
 //!    may have been read from the device's volatile cache, so they are written again in place, byte for byte, before
-//!    anything relies on them. Missing header copies are rewritten too.
+//!    anything relies on them. Rebuilt frames and missing header copies are rewritten too.
 //!
 //! Recovery writes only after it has decided where the log ends, and it writes no new data. It can therefore crash
 //! at any point, and the next attempt reaches the same result.
 
-use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, parse_frame_for, parse_frame_header};
-use super::record::{Item, RecordFault};
+use super::frame::{FrameHeader, parse_frame_header};
+use super::record::Item;
 use super::recovered::{Recovered, RecoveryError};
 use super::replay::{Contradiction, Replay};
 use super::scan::{BootRun, HeaderCopies, ScanCursor, ScannedSegment, read_header, runs};
@@ -30,8 +31,10 @@ use crate::disk::{
 use bytes::Bytes;
 use floe_raft::if_planted;
 use floe_shard::ShardId;
+use frames::{FrameProbe, HeaderSearches};
 use std::collections::{BTreeSet, VecDeque};
 
+mod frames;
 mod result;
 mod tail;
 
@@ -42,6 +45,8 @@ enum RecoveryPhase {
     Listing,
     /// Reading the segment headers, with this many reads still in flight.
     Headers(usize),
+    /// Searching for first frames whose headers are damaged, from the file with this index on.
+    FirstFrames(usize),
     Scanning,
     LookingAhead(LookAhead),
     Rewriting(PendingRewrites),
@@ -90,24 +95,15 @@ impl ScanStop {
 /// The calls that remain to make the recovered log durable.
 struct PendingRewrites {
     calls: VecDeque<DiskCall>,
-    frames: VecDeque<UnprovenFrame>,
+    frames: VecDeque<StoredFrame>,
 }
 
-/// A valid frame that is part of the log, but is not known to be durable.
+/// A frame that is part of the log, and its position.
 #[derive(Clone)]
-struct UnprovenFrame {
+struct StoredFrame {
     file_index: usize,
     offset: u64,
     header: FrameHeader,
-}
-
-/// What was found at a position where a frame is expected.
-enum FrameProbe {
-    /// These bytes have to be read first.
-    NeedsRead(FileRange),
-    Valid(FrameHeader, Vec<Item>),
-    /// The segment's frames end here, either normally or because the next one is torn or corrupt.
-    NoValidFrame(ScanStop),
 }
 
 /// A byte range of a segment file.
@@ -123,6 +119,14 @@ struct ReadBuffer {
     file_index: usize,
     offset: u64,
     bytes: Bytes,
+}
+
+impl ReadBuffer {
+    fn get(&self, range: FileRange) -> Option<Bytes> {
+        let from = range.offset.checked_sub(self.offset).filter(|_| self.file_index == range.file_index)?;
+        let end = from + range.len;
+        (end <= self.bytes.len() as u64).then(|| self.bytes.slice(from as usize..end as usize))
+    }
 }
 
 /// The state machine that recovers one stream.
@@ -142,7 +146,10 @@ pub struct Recovery {
     pending_read: Option<FileRange>,
     replay: Replay,
     /// The replayed frames of the newest run above `durable_known`. Torn frames are never among them.
-    unproven_frames: VecDeque<UnprovenFrame>,
+    unproven_frames: VecDeque<StoredFrame>,
+    /// The replayed frames that have a damaged block.
+    rebuilt_frames: Vec<StoredFrame>,
+    header_searches: HeaderSearches,
     /// The highest sequence that a frame header of the newest run has recorded as durable.
     durable_known: FrameSeq,
     /// Segments below this id are not needed, according to what was read so far.
@@ -171,6 +178,8 @@ impl Recovery {
             pending_read: None,
             replay: Replay::default(),
             unproven_frames: VecDeque::new(),
+            rebuilt_frames: Vec::new(),
+            header_searches: HeaderSearches::default(),
             durable_known: 0,
             oldest: 0,
             frames: 0,
@@ -212,10 +221,13 @@ impl Recovery {
                 if !matches!(self.phase, RecoveryPhase::Headers(0)) {
                     return Ok(None);
                 }
-                self.become_scanning()?;
+                self.phase = RecoveryPhase::FirstFrames(0);
             }
             (
-                RecoveryPhase::Scanning | RecoveryPhase::LookingAhead(_) | RecoveryPhase::Rewriting(_),
+                RecoveryPhase::FirstFrames(_)
+                | RecoveryPhase::Scanning
+                | RecoveryPhase::LookingAhead(_)
+                | RecoveryPhase::Rewriting(_),
                 DiskDone::Read(bytes),
             ) => {
                 self.on_read(bytes)?;
@@ -362,6 +374,7 @@ impl Recovery {
         loop {
             let call = match &self.phase {
                 RecoveryPhase::Listing | RecoveryPhase::Headers(_) => return Ok(None),
+                &RecoveryPhase::FirstFrames(file_index) => self.find_first_frame(file_index)?,
                 RecoveryPhase::Scanning => self.scan()?,
                 RecoveryPhase::LookingAhead(_) => self.look_ahead()?,
                 RecoveryPhase::Rewriting(_) => self.next_rewrite()?,
@@ -376,10 +389,7 @@ impl Recovery {
 
     /// Returns the wanted bytes, if the last read covers them.
     fn buffered(&self, range: FileRange) -> Option<Bytes> {
-        let buffer = self.buffer.as_ref().filter(|buffer| buffer.file_index == range.file_index)?;
-        let from = range.offset.checked_sub(buffer.offset)?;
-        let end = from + range.len;
-        (end <= buffer.bytes.len() as u64).then(|| buffer.bytes.slice(from as usize..end as usize))
+        self.buffer.as_ref()?.get(range)
     }
 
     /// Builds a read of the wanted bytes, which reads ahead up to a whole chunk.
@@ -393,61 +403,8 @@ impl Recovery {
         DiskCall::Read { path: file.path.clone(), offset: range.offset, len: len as usize }
     }
 
-    /// Checks whether this position holds the frame that the cursor expects.
-    fn probe(&self, file_index: usize, offset: u64) -> Result<FrameProbe, RecoveryError> {
-        let file = &self.scanned[file_index].file;
-        let first_seq = self.scanned[file_index].header.as_ref().map_or(0, |header| header.first_seq);
-        let seq = self.cursor.seq.unwrap_or(first_seq);
-        let stop_with =
-            |reason| ScanStop { file_index, offset, seq, reason, shards: Vec::new(), corrupt_bytes: 0 };
-        if offset + BLOCK as u64 > file.bytes {
-            return Ok(FrameProbe::NoValidFrame(stop_with("unexpected end of the segment")));
-        }
-
-        let block = FileRange { file_index, offset, len: BLOCK as u64 };
-        let Some(bytes) = self.buffered(block) else { return Ok(FrameProbe::NeedsRead(block)) };
-        let salt = self.salt(file_index);
-        let Some(header) = parse_frame_header(salt, offset, &bytes[..FRAME_HEAD]) else {
-            return Ok(FrameProbe::NoValidFrame(stop_with("no valid frame header")));
-        };
-        if !self.is_expected(&header, file_index, seq) {
-            return Ok(FrameProbe::NoValidFrame(stop_with("the frame is out of sequence")));
-        }
-
-        let len = header.frame_bytes();
-        if len > file.bytes - offset {
-            return Ok(FrameProbe::NoValidFrame(stop_with("the file ends in the middle of a frame")));
-        }
-
-        let whole = FileRange { file_index, offset, len };
-        let Some(bytes) = self.buffered(whole) else { return Ok(FrameProbe::NeedsRead(whole)) };
-        // Entries that precede their shard's first remaining base are superseded by it, so they are only verified.
-        match parse_frame_for(|shard| self.replay.shards.contains_key(&shard), &header, salt, offset, &bytes)
-        {
-            Ok(items) => Ok(FrameProbe::Valid(header, items)),
-            Err(FrameFault { fault: RecordFault::Damaged(reason), shards }) => {
-                Ok(FrameProbe::NoValidFrame(ScanStop { shards, corrupt_bytes: len, ..stop_with(reason) }))
-            }
-            Err(FrameFault { fault: RecordFault::Unknown(what), .. }) => {
-                Err(RecoveryError::UnknownFormat { file: file.path.clone(), offset, what })
-            }
-        }
-    }
-
     fn salt(&self, file_index: usize) -> u64 {
         salt(self.store_uuid, self.stream, self.scanned[file_index].file.id)
-    }
-
-    fn is_expected(&self, header: &FrameHeader, file_index: usize, seq: FrameSeq) -> bool {
-        let ScannedSegment { file, header: Some(segment), .. } = &self.scanned[file_index] else {
-            return false;
-        };
-        // If the start of this run was freed, its first remaining frame can only be checked against the lower bound
-        // in the segment header.
-        let in_sequence =
-            if self.cursor.follows_freed_segments() { header.seq >= seq } else { header.seq == seq };
-        let linked = self.cursor.link.is_none_or(|link| link == header.previous);
-        header.segment == file.id && header.boot_epoch == segment.boot_epoch && in_sequence && linked
     }
 
     /// Replays the next frame, or returns the read that is needed for it.
@@ -543,7 +500,7 @@ impl Recovery {
         // Keep the newest boot's frames until a later header proves them durable. The rest are rewritten.
         if self.cursor.run + 1 == self.runs.len() {
             self.durable_known = self.durable_known.max(header.durable);
-            self.unproven_frames.push_back(UnprovenFrame { file_index, offset, header });
+            self.unproven_frames.push_back(StoredFrame { file_index, offset, header });
             self.forget_proven_frames();
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! A read-only check of a whole stream, which reports its contents and all corruption in it.
 //!
 //! The survey runs [`Recovery`] itself, with its writes suppressed, to decide whether the log can be used. But
-//! recovery stops at the first corruption, and silently repairs a header that has lost one copy. So the survey also
+//! recovery stops at the first corruption, and silently repairs a damaged block. So the survey also
 //! walks every segment from end to end, to find frames with corrupt records, missing frames, and lost header
 //! copies.
 //!
@@ -9,10 +9,11 @@
 //! Otherwise it is a torn write.
 
 use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, claimed_shards, parse_frame, parse_frame_header};
+use super::parity::{HeaderSearch, repair};
 use super::record::RecordFault;
 use super::scan::{HeaderCopies, read_header};
 use super::segment::{FRAMES_AT, SegmentFile, SegmentHeader, segment_files};
-use super::{FrameSeq, Recovered, Recovery, RecoveryError, ShardState, StreamEnd, salt};
+use super::{FrameSeq, Recovered, Recovery, RecoveryError, ShardState, StreamEnd, StreamProgress, salt};
 use crate::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult};
 use bytes::Bytes;
 use floe_shard::ShardId;
@@ -87,6 +88,8 @@ struct SurveyedFrame {
     /// Index into `Survey::segments`.
     segment_index: usize,
     offset: u64,
+    /// Whether it has one damaged block, which its parity rebuilds.
+    is_rebuilt: bool,
     /// What is wrong with its records.
     fault: Option<(String, Vec<ShardId>)>,
 }
@@ -115,10 +118,10 @@ pub fn survey(
     store_uuid: u128,
     disk: &mut ReadOnlyDisk,
 ) -> Result<Survey, DiskError> {
-    Ok(run_surveyor(dir, stream, store_uuid, disk)?.survey)
+    Ok(run_surveyor(dir, stream, StreamProgress::default(), store_uuid, disk)?.survey)
 }
 
-/// Checks all streams of a node, which are given with their directories.
+/// Checks all streams of a node, which are given with their directories and their recorded progress.
 ///
 /// After the number of cores has changed, an old stream may still have a replica that a newer one records as destroyed.
 /// A start ignores such a replica, so it is left out here too.
@@ -126,14 +129,14 @@ pub fn survey(
 /// # Errors
 /// If a directory cannot be listed.
 pub fn survey_streams(
-    streams: impl Iterator<Item = (DiskPath, u32)>,
+    streams: impl Iterator<Item = (DiskPath, u32, StreamProgress)>,
     store_uuid: u128,
     disk: &mut ReadOnlyDisk,
 ) -> Result<Vec<Survey>, DiskError> {
     let mut surveys = Vec::new();
     let mut tombstones = Vec::new();
-    for (dir, stream) in streams {
-        let surveyor = run_surveyor(&dir, stream, store_uuid, disk)?;
+    for (dir, stream, progress) in streams {
+        let surveyor = run_surveyor(&dir, stream, progress, store_uuid, disk)?;
         tombstones.extend(surveyor.tombstones);
         surveys.push(surveyor.survey);
     }
@@ -151,6 +154,7 @@ pub fn survey_streams(
 fn run_surveyor(
     dir: &DiskPath,
     stream: u32,
+    progress: StreamProgress,
     store_uuid: u128,
     disk: &mut ReadOnlyDisk,
 ) -> Result<Surveyor, DiskError> {
@@ -168,7 +172,9 @@ fn run_surveyor(
     }
 
     surveyor.report_lost_frames();
-    surveyor.record_recovery_outcome(dir, recover(dir, stream, store_uuid, disk));
+    let checked = recover(dir, stream, store_uuid, disk)
+        .and_then(|recovered| progress.check(dir, recovered.end, &recovered.segment_ids).map(|()| recovered));
+    surveyor.record_recovery_outcome(dir, checked);
     surveyor.survey.findings.sort_by(|one, other| (&one.file, one.offset).cmp(&(&other.file, other.offset)));
     Ok(surveyor)
 }
@@ -231,14 +237,19 @@ impl Surveyor {
         let mut offset = FRAMES_AT;
         let mut expected = FRAMES_AT;
         while let Some(rest) = bytes.get(offset as usize..).filter(|rest| rest.len() >= BLOCK) {
-            let found = parse_frame_header(salt, offset, rest).filter(|found| found.segment == file.id);
-            if let Some(header) = found {
+            let found = parse_frame_header(salt, offset, rest).or_else(|| {
+                (offset == expected).then(|| HeaderSearch::new(salt, offset, file.bytes).run(bytes))?
+            });
+            if let Some(header) = found.filter(|found| found.segment == file.id) {
                 let len = header.frame_bytes().min(rest.len() as u64);
-                let fault = self.check_frame(&header, salt, offset, &rest[..len as usize]);
+                let stored = &rest[..len as usize];
+                let rebuilt = repair(&header, salt, offset, stored);
+                let fault = self.check_frame(&header, salt, offset, rebuilt.as_deref().unwrap_or(stored));
                 self.frames.push(SurveyedFrame {
                     header,
                     segment_index: self.survey.segments.len(),
                     offset,
+                    is_rebuilt: rebuilt.is_some(),
                     fault,
                 });
                 offset += len;
@@ -317,6 +328,16 @@ impl Surveyor {
         for (at, frame) in frames.iter().enumerate() {
             let seq = frame.header.seq;
             let rest = &frames[at + 1..];
+            if frame.is_rebuilt {
+                self.survey.findings.push(Finding {
+                    file: self.survey.segments[frame.segment_index].file.path.clone(),
+                    offset: frame.offset,
+                    seq,
+                    shards: Vec::new(),
+                    what: "one block is torn or corrupt; it is rebuilt from the frame's parity".to_owned(),
+                    is_loss: false,
+                });
+            }
             if let Some((what, shards)) = &frame.fault
                 && rest.iter().any(|later| later.header.proves(seq))
             {
@@ -363,6 +384,7 @@ impl Surveyor {
             Err(RecoveryError::Corruption { file, offset, seq, shards, reason }) => {
                 self.record_loss(&file, offset, seq, shards, reason);
             }
+            Err(RecoveryError::Truncated { file, what }) => self.record_loss(&file, 0, 0, Vec::new(), &what),
             Err(RecoveryError::UnknownFormat { file, offset, what }) => {
                 self.record_loss(&file, offset, 0, Vec::new(), &newer_version_message(&what));
             }

@@ -7,5 +7,7 @@ pub(crate) mod crash;
 mod disk;
 mod model;
 mod mutated;
+mod parity;
+mod progress;
 mod space;
 mod survey;

@@ -44,16 +44,17 @@
 
 use super::allocator::{SegmentAllocator, StreamPosition};
 use super::bases::Bases;
-use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
+use super::frame::{FLAG_PARITY, FrameHeader, FrameRecipe, frame_bytes};
 use super::ops::{OpPurpose, Ops};
 use super::pins::{PinMove, Pins};
+use super::progress::ProgressWriter;
 use super::record::Item;
 use super::recovered::Recovered;
 use super::segment::{FRAMES_AT, SegmentFile};
 use super::stats::{WalFailure, WalStats};
 use super::{FrameSeq, StreamEnd, WalConfig, salt};
 use crate::commit_delay::{DiskQueue, GroupCommitDelay};
-use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
+use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskResult};
 use crate::{Gather, WalSettings};
 use floe_raft::{Nanos, if_planted};
 use floe_shard::ShardId;
@@ -62,6 +63,7 @@ use std::sync::Arc;
 use trimming::Trimming;
 
 mod append;
+mod files;
 mod freeing;
 mod planted;
 mod trimming;
@@ -139,6 +141,9 @@ pub struct Wal {
     /// The sequence of the next frame to be opened.
     seq_next: FrameSeq,
     durable: FrameSeq,
+    /// The sequence and the segment of the last durable frame. It may be from an earlier boot, unlike `durable`.
+    last_durable: (FrameSeq, u64),
+    progress: Option<ProgressWriter>,
     /// The last issued frame's link.
     link: u32,
     /// Segments below this id are no longer needed. It never decreases.
@@ -200,6 +205,8 @@ impl Wal {
             in_flight: VecDeque::new(),
             seq_next,
             durable: seq_next - 1,
+            last_durable: (end.seq - 1, end.segment),
+            progress: config.progress.clone().map(ProgressWriter::new),
             link: end.link,
             pins: recovered_segments.pins,
             bases: recovered_segments.bases,
@@ -222,7 +229,7 @@ impl Wal {
             config,
         };
 
-        wal.allocator.advance(now, &mut wal.ops, calls);
+        wal.maintain_files(now, calls);
         wal
     }
 
@@ -250,9 +257,9 @@ impl Wal {
         self.commit_delay.logs = logs;
     }
 
-    /// Keeps new segments from growing beyond `bytes`, unless their minimum size is larger.
-    pub fn limit_segments(&mut self, bytes: u64) {
-        self.allocator.growth_limit_bytes = bytes;
+    /// Adds a parity block to all future frames.
+    pub fn enable_parity(&mut self) {
+        self.config.has_parity = true;
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.
@@ -270,7 +277,7 @@ impl Wal {
         self.commit_delay_ends_at = None;
         // Closed frames go first, because they have lower sequence numbers than the open one.
         while let Some(frame) = self.closed.front().or(self.open.as_ref()) {
-            let bytes = frame_bytes(frame.body_bytes);
+            let bytes = frame_bytes(frame.body_bytes, self.config.has_parity);
             // Count K from the durable prefix, not from the writes that have completed. Recovery relies on this: a
             // frame proves that the one K before it was durable.
             let seq_max = self.durable + u64::from(self.config.frames_in_flight);
@@ -297,7 +304,7 @@ impl Wal {
             self.issue(frame, now, calls);
         }
 
-        self.allocator.advance(now, &mut self.ops, calls);
+        self.maintain_files(now, calls);
     }
 
     /// Whether records are waiting for [`Wal::submit`].
@@ -349,7 +356,7 @@ impl Wal {
             body_bytes: frame.body_bytes as u32,
             records: frame.records,
             frames_in_flight: self.config.frames_in_flight,
-            flags: 0,
+            flags: if self.config.has_parity { FLAG_PARITY } else { 0 },
             previous: self.link,
             records_crc: 0,
         };
@@ -437,6 +444,7 @@ impl Wal {
                 let position = StreamPosition { seq: self.seq_unissued(), oldest: self.oldest, in_use };
                 self.allocator.on_disk(now, result, position, &mut self.ops, calls)
             }
+            OpPurpose::Progress => result.map(|_| self.on_progress_written()),
             OpPurpose::Remove(bytes) => match result {
                 Err(error) if error.kind != DiskErrorKind::NotFound => Err(error),
                 _ => {
@@ -461,7 +469,7 @@ impl Wal {
 
     fn submit_closed(&mut self, now: Nanos, calls: &mut DiskCalls) {
         if self.closed.is_empty() {
-            return self.allocator.advance(now, &mut self.ops, calls);
+            return self.maintain_files(now, calls);
         }
         // Hide the open frame from `submit`, so that only closed frames are issued.
         let open = self.open.take();
@@ -504,6 +512,7 @@ impl Wal {
         assert_eq!(frame.seq, self.durable + 1, "frames must become durable in sequence");
         assert!(self.failure.is_none(), "frame {} is acknowledged after {:?}", frame.seq, self.failure);
         self.durable = frame.seq;
+        self.last_durable = (frame.seq, frame.segment);
         self.queued_bytes -= frame.body_bytes;
 
         self.stats.frames += 1;
@@ -591,7 +600,9 @@ impl Wal {
             None if needs_seal => self.seal_at(),
             None => Nanos::MAX,
         };
-        self.allocator.deadline().min(frame_due_at)
+        let progress_due_at =
+            self.progress.as_ref().map_or(Nanos::MAX, |progress| progress.deadline(self.last_durable.0));
+        self.allocator.deadline().min(frame_due_at).min(progress_due_at)
     }
 
     /// Starts a clean shutdown, which seals the stream as soon as everything appended is durable. Keep calling
@@ -601,42 +612,11 @@ impl Wal {
         self.tick(now, calls);
     }
 
-    /// Whether everything appended is durable, and no record follows the last seal.
+    /// Whether everything appended is durable and recorded as such, and no record follows the last seal.
     pub fn is_sealed(&self) -> bool {
-        self.sealed && self.in_flight.is_empty()
-    }
-
-    /// Bytes of the segments that a restart reads.
-    pub fn bytes_in_use(&self) -> u64 {
-        self.segments.iter().map(|file| file.bytes).sum()
-    }
-
-    /// Bytes of all files of the stream, spares included.
-    pub fn bytes_used(&self) -> u64 {
-        let files = self.segments.iter().chain(&self.reusable_later);
-        files.map(|file| file.bytes).sum::<u64>() + self.allocator.bytes()
-    }
-
-    /// Every file that the stream needs or is going to use.
-    pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
-        let files = self.segments.iter().chain(&self.reusable_later).chain(self.allocator.files());
-        files.map(|file| &file.path)
-    }
-
-    /// Whether the disk has no space for the next segments. The caller should then reject proposals, but continue
-    /// to write hard states, truncations and membership changes.
-    pub fn is_tight(&self) -> bool {
-        self.allocator.is_tight()
-    }
-
-    /// Whether this boot has begun its first segment, and has all spare segments besides.
-    pub fn has_all_spares(&self) -> bool {
-        self.current.is_some() && self.allocator.has_all_spares()
-    }
-
-    /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
-    pub fn set_disk_nearly_full(&mut self, is_disk_nearly_full: bool) {
-        self.allocator.save_room(is_disk_nearly_full);
+        let is_recorded =
+            self.progress.as_ref().is_none_or(|progress| progress.has_recorded(self.last_durable.0));
+        self.sealed && self.in_flight.is_empty() && is_recorded
     }
 
     /// Returns since when records have been waiting for the disk, to detect a stall. That is when the oldest call
@@ -645,7 +625,10 @@ impl Wal {
     pub fn waiting_since(&self) -> Option<Nanos> {
         match self.in_flight.front() {
             Some(frame) => Some(frame.issued_at + frame.allowance_ns),
-            None if self.is_awaiting_segment => self.allocator.waiting_since(),
+            None if self.is_awaiting_segment => self
+                .allocator
+                .waiting_since()
+                .or(self.progress.as_ref().and_then(ProgressWriter::writing_since)),
             None => None,
         }
     }

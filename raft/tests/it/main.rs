@@ -15,3 +15,4 @@ mod scripts;
 mod slow_disks;
 mod support;
 mod tuning;
+mod unconfirmed;

@@ -23,7 +23,7 @@ pub(crate) use round_robin::RoundRobinCursor;
 use crate::machine::{MemoryStore, StateMachine};
 use crate::message::config::{BatchLimits, ShardConfig};
 use crate::message::descriptor::Descriptor;
-use crate::message::ids::{CoreAddr, ShardId};
+use crate::message::ids::{CoreAddr, NodeId, ShardId};
 use crate::message::record::ShardState;
 use crate::replica::{Interner, Lifecycle, Replica};
 use crate::state::peer_cores::Peers;
@@ -56,6 +56,8 @@ pub struct ReplicaTable {
     is_full: bool,
     /// Whether leaders send less to lagging followers.
     is_under_pressure: bool,
+    /// Whether the data directory is a copy, whose replicas may have forgotten votes and entries.
+    is_copy: bool,
 
     slots: Slots,
     #[expect(clippy::vec_box, reason = "a vector has spare capacity, and replicas are large")]
@@ -151,6 +153,26 @@ impl ReplicaTable {
         for replica in &mut self.replicas {
             replica.raft.allow_promises(ns);
         }
+    }
+
+    /// Declares whether the data directory is a copy. While it is, restored replicas are
+    /// [unconfirmed](Raft::mark_unconfirmed). So are new voters, which may have existed after the copy was taken.
+    pub fn set_copy(&mut self, is_copy: bool) {
+        self.is_copy = is_copy;
+    }
+
+    /// Returns the nodes that unconfirmed replicas wait for. Returns `None` once all replicas are confirmed, and none
+    /// is about to create another by splitting. It takes O(replicas).
+    pub fn awaited_nodes(&self) -> Option<BTreeSet<NodeId>> {
+        let mut awaited = None::<BTreeSet<_>>;
+        for (_, replica) in self.range(..) {
+            if replica.raft.is_unconfirmed() || replica.is_splitting() {
+                let voters = replica.raft.awaited_voters();
+                let members = replica.members().filter(|(id, _)| voters.contains(id));
+                awaited.get_or_insert_default().extend(members.map(|(_, node)| node));
+            }
+        }
+        awaited
     }
 
     /// Calls [`Raft::set_full`] on all current and future replicas. A change takes O(replicas).
@@ -276,6 +298,9 @@ impl ReplicaTable {
         raft.allow_promises(self.promise_allowed_ns);
         if is_restored {
             raft.owe_promise(self.now, self.promise_owed_ns);
+        }
+        if self.is_copy && (is_restored || raft.membership().is_voter(state.replica)) {
+            raft.mark_unconfirmed();
         }
         raft.set_full(self.is_full);
         raft.set_pressed(self.is_under_pressure);

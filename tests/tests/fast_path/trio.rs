@@ -79,6 +79,7 @@ impl Node {
             send_queue_bytes_max: 64 << 20,
             metrics: Arc::default(),
             node_budgets: Arc::default(),
+            progress: Arc::default(),
             disk: Arc::default(),
             file_calls: Arc::default(),
             descriptors_lacked: || 0,
@@ -172,6 +173,7 @@ impl Trio {
 fn complete(call: DiskCall) -> DiskResult {
     match call {
         DiskCall::List { .. } => Ok(DiskDone::Listed(Vec::new())),
+        DiskCall::Identify { .. } => Ok(DiskDone::Identified { inode: 1, born_at_ns: None }),
         DiskCall::Read { .. } => {
             Err(DiskError { kind: DiskErrorKind::NotFound, message: "no such file".into() })
         }

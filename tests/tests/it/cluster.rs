@@ -1,6 +1,7 @@
 //! Tests bootstrapping, membership, placement, splits, merges and recovery.
 
 mod bootstrap;
+mod copies;
 mod elastic;
 mod identity;
 mod large_shard;

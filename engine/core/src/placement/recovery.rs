@@ -156,7 +156,7 @@ pub struct Survey {
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
     /// Shards whose replicas it has destroyed or refuses to create, each with the lowest replica id that it would
-    /// still accept.
+    /// still accept. An unconfirmed replica that does not vote yet is also listed here, with `u64::MAX`.
     pub tombstones: Vec<(u64, u64)>,
 }
 

@@ -29,6 +29,7 @@ use crate::error::ClusterError;
 use crate::op::Response;
 use crate::placement::recovery::{Losses, RecoveryRequest, RecoveryResponse};
 use crate::placement::{MetaRequest, MetaResponse};
+use crate::progress::Tick;
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
 use crate::protocol::transaction::TransactionMessage;
@@ -175,6 +176,12 @@ pub enum ControlMessage {
     Transactions(Vec<TransactionMessage>),
     /// Between cores: a message about the repair of a corrupt replica.
     Repair(floe_shard::RepairMessage),
+    /// Between cores: the sender's latest durable tick.
+    Tick {
+        /// The sender's directory id.
+        directory: [u8; 16],
+        tick: Tick,
+    },
 }
 
 impl ControlMessage {

@@ -20,13 +20,14 @@
 //! 16  target core          2            12  the sender's hello           80
 //! 18  kind                 1            92  text, padded with 0         160
 //! 19  for rows, postscript 1                or, if accepted: origin      16
-//! 20  start                4                and the last recovery         8
-//! 24  node                 8           252  CRC-32C of 0..252             4
-//! 32  cluster             16           postscript, 36 bytes
-//! 48  directory id        16             0  magic "FLOEPOST"              8
-//! 64  boot epoch           8             8  origin                       16
-//! 72  known start          4            24  target node                   8
-//! 76  CRC-32C of 0..76     4            32  CRC-32C of 0..32              4
+//! 20  start                4                the last recovery             8
+//! 24  node                 8                and the known tick        8 + 8
+//! 32  cluster             16           252  CRC-32C of 0..252             4
+//! 48  directory id        16           postscript, 36 bytes
+//! 64  boot epoch           8             0  magic "FLOEPOST"              8
+//! 72  known start          4             8  origin                       16
+//! 76  CRC-32C of 0..76     4            24  target node                   8
+//!                                       32  CRC-32C of 0..32              4
 //! ```
 //!
 //! # Clients
@@ -34,6 +35,9 @@
 //! A *client* (kind 1) may connect to any node, and its connection stays with that node's gateway. Its node id,
 //! directory id and boot epoch are all 0. It may also send 0 as the cluster, and learn the cluster from the response.
 //! `for rows` is 1 if the client connects in order to read and write rows. It is 0 for administrative commands.
+//!
+//! A node *calls* an absent member as a client, with the cluster's origin in place of the directory id and the member's
+//! node id in place of the boot epoch. That keeps a founder that has lost its directory from starting a second cluster.
 //!
 //! # The postscript
 //!
@@ -49,13 +53,15 @@
 //!
 //! A node must never change its data directory, or go back to an older copy of it. To detect that, each end sends a
 //! random number that identifies its own latest start, and the number of the other end's latest start that it
-//! knows. Both compare what they receive with what they have recorded (`incarnations.rs`).
+//! knows. Both compare what they receive with what they have recorded (`incarnations.rs`). The response and the final
+//! verdict also have the latest tick that was heard from the other end (`progress.rs`).
 //!
 //! If both nodes send a start number, the dialer gives a *final verdict*: a response in the
 //! same format as the acceptor's. A connection therefore counts only once both ends have agreed, and the reason for
 //! a rejection appears in the logs of both, whichever end refused.
 
 use crate::placement::ClusterVersion;
+use crate::progress::Tick;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
 use crate::protocol::incarnations::HelloRejection;
 use floe_shard::NodeId;
@@ -125,6 +131,8 @@ pub struct Hello {
     pub target: NodeId,
     /// When the last recovery known to the sender began, or 0 if it names none. It is carried in the response.
     pub recovered_at: u64,
+    /// The receiver's latest tick that the sender has heard. It is carried in the response and in the final verdict.
+    pub known_tick: Tick,
 }
 
 /// Why a hello was rejected. The numbers are part of the protocol.
@@ -264,7 +272,18 @@ impl Hello {
             origin: 0,
             target: NodeId(0),
             recovered_at: 0,
+            known_tick: Tick::default(),
         }
+    }
+
+    /// The hello with which a node calls an absent member of the cluster `origin`.
+    pub fn calling(origin: u128, member: NodeId) -> Self {
+        Self { store_uuid: origin, boot_epoch: member.0, ..Self::of_client(0) }
+    }
+
+    /// Returns the origin of the sender's cluster if this hello is a [call](Self::calling) for `node`.
+    pub fn calls(&self, node: NodeId) -> Option<u128> {
+        (self.kind == HelloKind::Client && self.boot_epoch == node.0).then_some(self.store_uuid)
     }
 
     /// Checks that the sender of this hello belongs to the same cluster as `own` and wants to reach that node, as
@@ -383,6 +402,7 @@ impl Hello {
             origin: 0,
             target: NodeId(0),
             recovered_at: 0,
+            known_tick: Tick::default(),
         };
         if hello.protocol_min > hello.protocol_max {
             return Err(HelloError::Field("protocol version range"));
@@ -425,7 +445,8 @@ impl HelloResponse {
             Self::Accepted(hello) => {
                 out[RESPONSE_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
                 out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
-                out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
+                let numbers = [hello.recovered_at, hello.known_tick.boot_epoch, hello.known_tick.count];
+                out[TEXT_AT + 16..TEXT_AT + 40].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
             }
             Self::SendPostscript => out[8..10].copy_from_slice(&CODE_SEND_POSTSCRIPT.to_le_bytes()),
             Self::Refused { code, text } => {
@@ -447,9 +468,11 @@ impl HelloResponse {
         let code = u16::from_le_bytes(field(bytes, 8));
         if code == 0 {
             let origin = u128::from_le_bytes(field(bytes, TEXT_AT));
-            let recovered_at = u64::from_le_bytes(field(bytes, TEXT_AT + 16));
+            let [recovered_at, boot_epoch, count] =
+                [16, 24, 32].map(|at| u64::from_le_bytes(field(bytes, TEXT_AT + at)));
+            let known_tick = Tick { boot_epoch, count };
             let hello = Hello::parse(&field(bytes, RESPONSE_HELLO_AT))?;
-            return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
+            return Ok(Self::Accepted(Hello { origin, recovered_at, known_tick, ..hello }));
         }
         if code == CODE_SEND_POSTSCRIPT {
             return Ok(Self::SendPostscript);

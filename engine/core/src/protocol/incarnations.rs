@@ -20,9 +20,8 @@
 //! about a healthy node that was once given another node's address. An operator can have such a
 //! verdict dropped ([`PeerIncarnations::recheck`]), so that the peers check the node again.
 //!
-//! Two cases are not detected. One is a copy that was taken while the node was running and restored before its next
-//! start. The other is a peer that has not been connected since the copy was taken, which accepts the copy until
-//! another peer objects.
+//! Start numbers cannot expose a copy that was taken while the node was running and restored before its next start.
+//! Ticks do that (`progress.rs`).
 //!
 //! # File format
 //!

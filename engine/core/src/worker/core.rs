@@ -24,6 +24,7 @@ use super::monitoring::disk_watch::{DiskChange, DiskWatch};
 use super::monitoring::file_watch::FileWatch;
 use super::monitoring::gauges;
 use super::monitoring::load::LoadWatch;
+use super::monitoring::progress::ProgressWatch;
 use super::peers::connections::{self, Connections};
 use super::peers::inbox::{Inbox, receive};
 use super::peers::outbox::PeerOutbox;
@@ -95,6 +96,7 @@ pub struct Core {
     disk_watch: DiskWatch,
     file_watch: FileWatch,
     load: LoadWatch,
+    progress: ProgressWatch,
     budget_share: BudgetShare,
     promise: DurablePromise,
     housekeeping_at: Nanos,
@@ -135,6 +137,7 @@ impl Core {
             disk_watch: DiskWatch::new(disk_stuck_timeout(config)),
             file_watch: FileWatch::default(),
             load: LoadWatch::new(now),
+            progress: ProgressWatch::new(config.progress.clone(), config.me.core, record.store_uuid),
             budget_share: BudgetShare::default(),
             promise,
             housekeeping_at: now,
@@ -233,6 +236,10 @@ impl Core {
                 if let Some(record) = self.bootstrap.on_disk(result, calls)? {
                     self.on_core(now, &CoreMessage::Boot(record.into()), effects);
                 }
+            }
+            OpOwner::Progress => {
+                result.map_err(|error| Failure::Disk(error.to_string()))?;
+                self.progress.on_written();
             }
             OpOwner::Recovery(_) => {}
         }
@@ -342,7 +349,8 @@ impl Core {
         let takes_short_turns = cx.config.shortcuts.fast_path && self.stopping.is_none();
         self.tick_at = takes_short_turns.then(|| cx.multi.deadline());
         let Some(stopping) = &mut self.stopping else { return Ok(Progress::Running) };
-        Ok(stopping.advance(&mut self.router, self.snapshots.is_idle(), cx))
+        let are_files_saved = self.progress.flush(&mut cx.effects.disk) && self.snapshots.is_idle();
+        Ok(stopping.advance(&mut self.router, are_files_saved, cx))
     }
 
     /// The replicas.
@@ -479,6 +487,7 @@ impl Core {
         self.budget_share.renew(&mut self.backpressure, cx);
         self.bootstrap.tick_bootstrap(cx);
         self.settling.tick(now, &mut cx.effects.disk);
+        self.progress.tick(cx);
         self.router.unpark_all(cx);
 
         let is_participating =

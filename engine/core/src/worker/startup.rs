@@ -2,7 +2,7 @@
 //!
 //! | module | step |
 //! |---|---|
-//! | `boot` | core 0 validates the boot record, and increments the boot epoch |
+//! | `boot`, `progress` | core 0 validates the boot record, replaces the progress file, and increments the boot epoch |
 //! | `start` | each core reads its WAL streams and snapshots |
 //! | `restore` | it opens its WAL for writing, and restores its replicas |
 //! | `bootstrap` | a new node agrees with the other founders on whether to create the initial shards |
@@ -12,6 +12,7 @@
 
 pub mod boot;
 pub(super) mod bootstrap;
+mod progress;
 pub(super) mod restore;
 pub mod settle;
 pub mod start;

@@ -107,7 +107,7 @@ impl Stopping {
     pub(crate) fn advance(
         &mut self,
         router: &mut Router,
-        are_snapshots_idle: bool,
+        are_files_saved: bool,
         cx: &mut Context,
     ) -> Progress {
         let now = cx.now;
@@ -151,7 +151,7 @@ impl Stopping {
         if !std::mem::replace(&mut self.is_sealing, true) {
             cx.wal.seal(now, &mut cx.effects.disk);
         }
-        let is_quiet = cx.wal.is_sealed() && are_snapshots_idle;
+        let is_quiet = cx.wal.is_sealed() && are_files_saved;
         if is_quiet || now >= until + DRAIN_NS { Progress::Stopped } else { Progress::Running }
     }
 }

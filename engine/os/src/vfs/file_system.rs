@@ -21,6 +21,11 @@ pub trait FileSystem: Send + Sync {
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Returns the bytes that are available to this user, and the total bytes. The total is 0 if it is unknown.
     fn disk_bytes(&self, path: &Path) -> io::Result<(u64, u64)>;
+
+    /// Returns when a file was created, in nanoseconds since 1970, if that is known.
+    fn birth_time(&self, _path: &Path) -> Option<Nanos> {
+        None
+    }
 }
 
 /// An open file or directory. The methods with a default only save time, so a substitute may leave them out.

@@ -28,6 +28,7 @@ const FAILURE_GAP_NS: Nanos = 3_000_000_000;
 /// What a file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileKind {
+    /// Segments, and the file that records their progress.
     Wal,
     /// SSTables, and the lists that refer to them.
     Table,
@@ -43,7 +44,7 @@ impl FileKind {
     /// Classifies a path that is relative to a node's data directory.
     pub fn of(path: &Path) -> Self {
         match path.iter().next().and_then(|first| first.to_str()) {
-            Some("wal") => Self::Wal,
+            Some("wal" | "progress.floe" | "progress.floe.new") => Self::Wal,
             Some("store") => Self::Table,
             Some("dump" | "checkpoints") => Self::Snapshot,
             _ => Self::Metadata,

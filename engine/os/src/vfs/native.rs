@@ -75,6 +75,14 @@ impl FileSystem for Native {
         Ok(Box::new(NativeFile(opened?.into())))
     }
 
+    fn birth_time(&self, path: &Path) -> Option<Nanos> {
+        let wanted = raw::StatxFlags::BTIME;
+        let found = raw::statx(&self.0, path, AtFlags::empty(), wanted).ok()?;
+        let seconds =
+            Nanos::try_from(found.stx_btime.tv_sec).ok().filter(|_| found.stx_mask & wanted.bits() != 0)?;
+        seconds.checked_mul(1_000_000_000)?.checked_add(found.stx_btime.tv_nsec.into())
+    }
+
     fn stat(&self, path: &Path, follows_link: bool) -> io::Result<Stat> {
         let flags = if follows_link { AtFlags::empty() } else { AtFlags::SYMLINK_NOFOLLOW };
         Ok(convert(&raw::statat(&self.0, path, flags)?))

@@ -469,6 +469,7 @@ impl IoThread {
                     }
                     ControlMessage::Request { .. }
                     | ControlMessage::Lookup(_)
+                    | ControlMessage::Tick { .. }
                     | ControlMessage::Repair(_) => return Err(LinkError::UnexpectedResponse),
                 },
                 Frame::Info(_) => return Err(LinkError::UnexpectedResponse),

@@ -26,15 +26,16 @@ pub(super) type KnownLosses = Arc<Mutex<BTreeMap<u128, Losses>>>;
 
 impl Connector {
     /// Sends a list of lost nodes to the node at an address, provided that it belongs to the cluster `origin`.
-    /// Returns that node's id and its own list.
+    /// Returns that node's id and its own list. `member` is the node that is expected there, if any.
     pub(crate) fn compare_losses(
         &self,
         address: &str,
         origin: u128,
+        member: Option<NodeId>,
         own: Losses,
     ) -> Option<(NodeId, Losses)> {
-        let (channel, hello) =
-            transport::connect(address, &Hello::of_client(0), self.keyring.as_ref()).ok()?;
+        let own_hello = member.map_or(Hello::of_client(0), |member| Hello::calling(origin, member));
+        let (channel, hello) = transport::connect(address, &own_hello, self.keyring.as_ref()).ok()?;
         if hello.origin != origin {
             return None;
         } else if hello.recovered_at == own.recovered_at {
@@ -52,7 +53,7 @@ impl Connector {
         let known = self.expected.losses.lock().get(&hello.origin).cloned().unwrap_or_default();
         if hello.origin != 0
             && hello.recovered_at != known.recovered_at
-            && let Some((_, losses)) = self.compare_losses(address, hello.origin, known)
+            && let Some((_, losses)) = self.compare_losses(address, hello.origin, None, known)
         {
             self.expected.losses.lock().entry(hello.origin).or_default().keep_later(losses);
         }

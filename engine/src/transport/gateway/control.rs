@@ -34,6 +34,7 @@ impl ClientContext {
             ControlMessage::Response(..)
             | ControlMessage::Listing(_)
             | ControlMessage::Farewell
+            | ControlMessage::Tick { .. }
             | ControlMessage::Repair(_) => {
                 return Err(SessionError::NodeMessage);
             }

@@ -24,7 +24,11 @@ impl Gateway {
     pub(crate) fn notice(&self) -> Option<Notice> {
         let describe = |why| format!("node {} is excluded from the cluster: {why}", self.node.0);
         let excluded = self.stores.exclusion(self.node).map(|why| Notice::new(true, describe(why)));
-        excluded.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
+        let unconfirmed = || Some(Notice::new(false, self.stores.progress.describe_wait(self.node)?));
+        excluded
+            .or_else(unconfirmed)
+            .or_else(|| self.cluster_notice())
+            .or_else(|| metrics::notice(&self.metrics))
     }
 
     /// Returns a notice about the node's storage or its cores. `floe status` asks for it if the node reports no replica

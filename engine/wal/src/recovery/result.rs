@@ -68,6 +68,11 @@ impl Recovery {
             promise_ns: replay.promise.map_or(0, |promise| promise.largest_ns),
             boot_epoch,
             end,
+            segment_ids: self
+                .scanned
+                .iter()
+                .filter_map(|scanned| Some(scanned.header.as_ref()?.segment))
+                .collect(),
             seq_next: end.seq + frames_in_flight_max,
             segments,
             frames: self.frames,

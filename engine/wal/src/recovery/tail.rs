@@ -1,10 +1,11 @@
 //! Steps 3 and 4 of recovery: deciding whether the first invalid frame is a torn write or corruption, and making the
 //! log before it durable.
 
-use super::{FileRange, LookAhead, PendingRewrites, Recovery, RecoveryPhase, ScanStop, UnprovenFrame};
+use super::{FileRange, LookAhead, PendingRewrites, Recovery, RecoveryPhase, ScanStop, StoredFrame};
 use crate::RecoveryError;
 use crate::disk::{BLOCK, DiskCall};
 use crate::frame::{FRAME_HEAD, FrameHeader, parse_frame, parse_frame_header};
+use crate::parity::repair;
 use crate::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, segment_path};
 use floe_raft::if_planted;
 use std::collections::VecDeque;
@@ -129,10 +130,8 @@ impl Recovery {
             }
         }
 
-        self.phase = RecoveryPhase::Rewriting(PendingRewrites {
-            calls,
-            frames: std::mem::take(&mut self.unproven_frames),
-        });
+        let frames = self.rebuilt_frames.drain(..).chain(self.unproven_frames.drain(..)).collect();
+        self.phase = RecoveryPhase::Rewriting(PendingRewrites { calls, frames });
         Ok(())
     }
 
@@ -188,13 +187,14 @@ impl Recovery {
             return Ok(Some(call));
         }
 
-        let Some(UnprovenFrame { file_index, offset, header }) = rewrites.frames.front().cloned() else {
+        let Some(StoredFrame { file_index, offset, header }) = rewrites.frames.front().cloned() else {
             self.phase = RecoveryPhase::Done;
             return Ok(None);
         };
         let range = FileRange { file_index, offset, len: header.frame_bytes() };
         let Some(bytes) = self.buffered(range) else { return Ok(Some(self.read(range))) };
 
+        let bytes = repair(&header, self.salt(file_index), offset, &bytes).unwrap_or(bytes);
         // The bytes may have been read again since they were replayed, so verify them before writing them back.
         let reread = parse_frame_header(self.salt(file_index), offset, &bytes[..FRAME_HEAD]);
         if reread.as_ref() != Some(&header)

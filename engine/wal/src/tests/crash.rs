@@ -4,19 +4,22 @@ use std::assert_matches;
 
 use super::disk::{Disk, Pending, Rng, queue_calls};
 use super::model::{Model, append, entries, random_record, state};
+use super::progress::{renew_progress, slots};
 use crate::disk::{DiskCall, DiskErrorKind};
-use crate::{Record, Recovered, Recovery, RecoveryError, Wal, WalConfig, WalSettings};
+use crate::{Record, Recovered, Recovery, RecoveryError, StreamProgress, Wal, WalConfig, WalSettings};
 use bytes::Bytes;
 use floe_shard::ShardId;
 
 pub const STORE: u128 = 0x5eed;
 pub const DIR: &str = "wal/00000001";
 
+/// A configuration without parity or a progress file, so that tests see what the log proves by itself.
 pub fn config(boot_epoch: u64) -> WalConfig {
     WalConfig {
         segment_bytes_min: 48 << 10,
         segment_bytes_max: 192 << 10,
         frame_bytes_max: 24 << 10,
+        has_parity: false,
         ..WalConfig::new(DIR.into(), 1, STORE, boot_epoch)
     }
 }
@@ -215,7 +218,13 @@ fn run_and_crash(mut node: Node, rng: &mut Rng) -> Node {
 
 fn run_boots(seed: u64) {
     let mut rng = Rng::new(seed);
-    let mut node = Node::boot(Disk::default(), config);
+    let has_evidence = seed.is_multiple_of(2);
+    let config =
+        |epoch| WalConfig { has_parity: has_evidence, progress: has_evidence.then(slots), ..config(epoch) };
+    let mut disk = Disk::default();
+    let mut progress = StreamProgress::default();
+    renew_progress(&mut disk, &mut progress);
+    let mut node = Node::boot(disk, config);
     for _boot in 0..1 + rng.below(10) {
         node = run_and_crash(node, &mut rng);
         let calls_max = rng.below(30);
@@ -243,6 +252,10 @@ fn run_boots(seed: u64) {
             assert_eq!(Model::of(&recovered), Model::of(&after), "recovery makes durable what it replays");
         }
         let recovered = recover(&mut node.disk).expect("it worked before");
+        renew_progress(&mut node.disk, &mut progress);
+        progress
+            .check(&DIR.into(), recovered.end, &recovered.segment_ids)
+            .expect("a crash loses nothing durable");
         node = Node::boot_on(node.disk, &recovered, configured);
     }
 }
@@ -501,4 +514,12 @@ fn planted_ack_before_durable_acknowledges_a_write_in_flight() {
     node.submit();
     assert_eq!(node.wal.durable(), node.wal.barrier(), "acknowledged while the write is in flight");
     floe_raft::Bug::plant(None);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "a crash loses nothing durable")]
+fn planted_recreation_of_a_named_segment_is_found_by_random_crashes() {
+    floe_raft::Bug::plant(Some(floe_raft::Bug::NamedSegmentRecreated));
+    for_seeds(400, run_boots);
 }

@@ -154,7 +154,7 @@ impl Disk {
                 file.durable[at..at + data.len()].copy_from_slice(data);
                 Ok(DiskDone::Done)
             }
-            DiskCall::Run { .. } => unreachable!("the log runs no jobs"),
+            DiskCall::Run { .. } | DiskCall::Identify { .. } => unreachable!("the log makes no {call:?}"),
             DiskCall::Save { .. } | DiskCall::Serialize { .. } => panic!("the log doesn't save files"),
         }
     }

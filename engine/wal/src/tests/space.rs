@@ -334,7 +334,7 @@ fn light_log_keeps_small_segments_across_boots_even_on_full_disk() {
 #[test]
 fn log_switches_permanently_to_normal_segments_after_filling_a_small_one() {
     let mut node = Node::boot(Disk::default(), default_sizes);
-    write_entries(&mut node, 400, 512 << 20);
+    write_entries(&mut node, 230, 512 << 20);
     assert_eq!(file_sizes_kib(&mut node), [768, 768, 768, 4096, 8192]);
     let mut node = Node::boot(node.disk, default_sizes);
     write_entries(&mut node, 1, 512 << 20);
@@ -344,7 +344,7 @@ fn log_switches_permanently_to_normal_segments_after_filling_a_small_one() {
 
 #[test]
 fn snapshots_may_take_a_quarter_of_the_limit_and_may_not_grow_on_a_full_disk() {
-    const LIMIT: u64 = 400 << 10;
+    const LIMIT: u64 = 800 << 10;
     let mut node = Node::boot(Disk::default(), config);
     let save = |node: &mut Node, shard, len| {
         let has_room = node.wal.has_room_for_snapshot(ShardId(shard), len, LIMIT);
@@ -353,7 +353,7 @@ fn snapshots_may_take_a_quarter_of_the_limit_and_may_not_grow_on_a_full_disk() {
         }
         has_room
     };
-    // Even a tiny snapshot counts as a block, because it may be alone in its frame.
+    // Even a tiny snapshot counts as two blocks, because it may be alone in its frame.
     assert_eq!((1..=40).filter(|&shard| save(&mut node, shard, 10)).count(), 25);
     assert!(save(&mut node, 1, 4096) && !save(&mut node, 1, 4097));
     node.settle();

@@ -63,6 +63,10 @@ impl MultiRaft {
                         report.add_spare(spare);
                     }
                     reports.push(report);
+                    // Its log is still worth recovering, but it does not vote.
+                    if !replica.raft.awaited_voters().is_empty() {
+                        tombstones.push((replica.shard.0, u64::MAX));
+                    }
                 }
                 Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
             }

@@ -3,10 +3,6 @@
 //!
 //! The node may then refuse to start, or report a corrupt replica and get it repaired. It must not continue as if it
 //! had never had the data, which the checker of crash recovery would notice.
-//!
-//! A single segment of the WAL is never lost. Without its newest segment a WAL looks like one that ended earlier, and
-//! Floe does not promise to detect that. The same holds for the new streams after a change of the core count, until the
-//! node has settled in them.
 
 use crate::inspection::step_checks::ReplicaCheckers;
 use crate::plan::FaultKind;
@@ -14,6 +10,7 @@ use crate::world::World;
 use crate::world::disk::Crash;
 use floe_directory::peers;
 use floe_raft::Nanos;
+use floe_wal::segment::segment_path;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -30,14 +27,17 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
     let crash = *world.random.pick(&[Crash::Process, Crash::Power]);
     world.crash_node(checkers, node, crash, downtime_ns);
 
+    if world.random.percent(25) {
+        return lose_newest_segments(world, node);
+    }
     let disk = &mut world.nodes[node].disk;
-    let is_in_store = world.random.percent(60);
+    let is_in_store = world.random.percent(70);
     let paths = if is_in_store {
         Vec::from_iter(disk.store_files.paths())
     } else {
         let paths = with_directories(disk.listing().iter().map(|(path, _)| path));
-        let unsettled = disk.unsettled_stream_dirs();
-        let is_eligible = |path: &String| Path::new(path).extension().is_none() && !unsettled.contains(path);
+        let is_eligible =
+            |path: &String| Path::new(path).extension().is_none_or(|extension| extension == "seg");
         Vec::from_iter(paths.into_iter().filter(is_eligible))
     };
     let Some(path) = paths.get(world.random.index(paths.len().max(1))) else { return };
@@ -67,6 +67,23 @@ pub(super) fn lose_files(world: &mut World, checkers: &mut ReplicaCheckers, node
     world.stores.on_corrupted();
     world.trace.record(world.queue.now(), &[41, node as u64], || {
         format!("{path} of node {} {description}", node + 1)
+    });
+}
+
+/// Deletes the segment of a stream's last recorded frame and all later ones, so that the rest looks complete.
+fn lose_newest_segments(world: &mut World, node: usize) {
+    let disk = &mut world.nodes[node].disk;
+    let Some((record, progress)) = disk.progress() else { return };
+    let streams = Vec::from_iter(progress.streams(&record));
+    let (dir, _, reached) = world.random.pick(&streams);
+    let first = segment_path(dir, reached.durable_in);
+    for (path, _) in disk.listing().iter().filter(|(path, _)| path.starts_with(&**dir) && **path >= *first) {
+        disk.lose_files(path, false);
+    }
+    disk.has_lost_files = true;
+    world.stores.on_corrupted();
+    world.trace.record(world.queue.now(), &[41, node as u64], || {
+        format!("node {} loses {first} and later", node + 1)
     });
 }
 

@@ -100,7 +100,8 @@ fn orphaned_files_on(node: &Node) -> Vec<String> {
         return Vec::new();
     }
     let Some(process) = &node.process else { return Vec::new() };
-    let mut referenced: BTreeSet<String> = ["node.floe", "node.floe.new"].map(str::to_owned).into();
+    let mut referenced: BTreeSet<String> =
+        ["node.floe", "node.floe.new", "progress.floe", "progress.floe.new"].map(str::to_owned).into();
     let mut trees = BTreeSet::new();
     for core in &process.cores {
         referenced.extend(core.worker.log_files().iter().map(|path| path.to_string()));

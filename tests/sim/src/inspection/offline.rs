@@ -9,7 +9,6 @@ use crate::world::disk::Disk;
 use crate::world::machine::Machine;
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::boot_record::BootRecord;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_os::vfs::DataPath;
 use floe_shard::open_snapshot;
@@ -57,9 +56,7 @@ fn inspect(disk: &mut Disk, is_corrupted: bool, random: Random) -> Result<(), St
 }
 
 fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
-    let Some(record) = disk.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok()) else {
-        return Ok(Vec::new());
-    };
+    let Some((record, progress)) = disk.progress() else { return Ok(Vec::new()) };
     disk.with_data_directory(|_, executor| {
         let mut read_only = |call: &DiskCall| {
             executor.execute(match call {
@@ -70,7 +67,7 @@ fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
                 other => panic!("a survey makes the call {other:?}"),
             })
         };
-        survey_streams(record.stream_dirs(), record.store_uuid, &mut read_only)
+        survey_streams(progress.streams(&record), record.store_uuid, &mut read_only)
     })
 }
 

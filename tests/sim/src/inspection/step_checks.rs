@@ -239,7 +239,14 @@ impl ReplicaCheckers {
     /// Called when all cores of a node have started. Checks that every replica that was durable there is back,
     /// unless it was removed.
     pub(crate) fn check_started(&mut self, world: &mut World, merges: &Merges, node: usize) {
-        let Node { id, incarnation, .. } = world.nodes[node];
+        let Node { id, incarnation, ref process, ref identity, .. } = world.nodes[node];
+        // Otherwise a majority would not be enough to recover from power cuts.
+        if process.as_ref().is_some_and(|process| process.progress.is_copy()) && !identity.is_copy {
+            return world.record_violation(Violation::new(
+                "older copy",
+                format!("{id} treats its directory as a copy"),
+            ));
+        }
         if may_have_lost_wal_data(world, node) || world.disaster_phase.is_recovery_started {
             return self.recovery.forget(id);
         }

@@ -1,9 +1,8 @@
 //! Disk corruption: bit rot, lost writes and misdirected writes.
 //!
-//! Only data whose corruption can be distinguished from a torn write is struck: a WAL frame that a later, completed
-//! frame declares durable, one copy of a segment's header, a snapshot, or the boot record. Rot in the last unsealed
-//! frames, combined with a crash, looks exactly like a torn tail. Floe does not promise to detect that case, so it
-//! is not simulated.
+//! One block of any WAL frame may rot, which must lose nothing. Worse corruption strikes only data for which it can be
+//! distinguished from a torn write: a frame that a later frame or the progress file declares durable, one copy of a
+//! segment's header, a snapshot, or the boot record.
 //!
 //! A lost write is simulated retroactively. `FrameLog` remembers what each frame overwrote, and the fault restores
 //! those bytes once a later frame proves that the write had been acknowledged. Nothing reads the WAL while a
@@ -13,6 +12,7 @@ use crate::world::content::{Content, SECTOR, SECTOR_U64, Sector};
 use crate::world::disk::{Disk, Inode};
 use floe_checker::random::Random;
 use floe_core::boot_record::BootRecord;
+use floe_core::progress::{self, ProgressFile};
 use floe_wal::disk::{BLOCK, DiskPath};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -41,6 +41,7 @@ struct WrittenFrame {
     offset: u64,
     seq: u64,
     bytes: u64,
+    has_parity: bool,
     before: Vec<(u64, Option<Sector>)>,
 }
 
@@ -53,7 +54,7 @@ impl WrittenFrame {
 #[derive(Debug, Default)]
 struct Stream {
     frames: VecDeque<WrittenFrame>,
-    /// The highest sequence number that a frame on the disk declares durable.
+    /// The highest sequence number that a frame or the progress file declares durable.
     proven_durable: u64,
 }
 
@@ -82,7 +83,15 @@ impl FrameLog {
             before.as_ref().map_or_else(|| now.iter().any(|byte| *byte != 0), |before| before[..] != *now)
         });
         if is_new {
-            stream.frames.push_back(WrittenFrame { inode, offset, seq, bytes: data.len() as u64, before });
+            let has_parity = data[60] & 1 != 0;
+            stream.frames.push_back(WrittenFrame {
+                inode,
+                offset,
+                seq,
+                bytes: data.len() as u64,
+                has_parity,
+                before,
+            });
             if stream.frames.len() > FRAMES_MAX {
                 stream.frames.pop_front();
             }
@@ -138,6 +147,12 @@ impl FrameLog {
 impl Disk {
     /// Corrupts some stored data. Returns the affected file, or `None` if nothing is eligible.
     pub fn corrupt(&mut self, corruption: Corruption) -> Option<DiskPath> {
+        if let Some((record, progress)) = self.progress() {
+            for (dir, _, reached) in progress.streams(&record) {
+                let stream = self.frames.streams.entry(dir).or_default();
+                stream.proven_durable = stream.proven_durable.max(reached.durable);
+            }
+        }
         let inode = match corruption {
             Corruption::BitRot => match self.random.below(20) {
                 0 => self.rot_file(|path| path == "node.floe"),
@@ -156,6 +171,22 @@ impl Disk {
         self.names.iter().find(|(_, named)| **named == inode).map(|(path, _)| path.clone())
     }
 
+    /// Flips bits in one block of the last frames of each stream. That does not count as corruption, because the parity
+    /// must make up for it.
+    pub(crate) fn rot_last_frames(&mut self) {
+        let mut struck = Vec::new();
+        for stream in self.frames.streams.values_mut() {
+            let count = self.random.below(3);
+            struck.extend((0..count).filter_map(|_| stream.frames.pop_back_if(|frame| frame.has_parity)));
+        }
+        for frame in struck {
+            let block = frame.offset + self.random.below(frame.bytes / BLOCK as u64) * BLOCK as u64;
+            // Most of a small frame is padding.
+            let len = *self.random.pick(&[128, BLOCK as u64]);
+            self.rot(frame.inode, block, block + len);
+        }
+    }
+
     /// Whether the disk has been corrupted.
     pub fn is_corrupted(&self) -> bool {
         !self.corrupted_inodes.is_empty() || self.has_lost_files
@@ -163,7 +194,12 @@ impl Disk {
 
     /// Whether the simulator has caused the corruption that this message reports.
     pub(crate) fn explains(&self, message: &str) -> bool {
-        self.has_lost_files || self.corrupted_files().any(|path| message.contains(&**path))
+        // A log that ends early does not show in which of its segments the first lost frame was.
+        let is_truncated = message.contains(progress::FILE);
+        let named = |path: &DiskPath| {
+            path.rsplit_once('/').filter(|_| is_truncated).map_or(&**path, |(dir, _)| dir).to_owned()
+        };
+        self.has_lost_files || self.corrupted_files().any(|path| message.contains(&named(path)))
     }
 
     /// Whether the boot record says that the node has created its WAL.
@@ -172,14 +208,18 @@ impl Disk {
             .is_some_and(|record| record.settled && record.has_frames && !record.stage.is_undecided())
     }
 
-    /// Returns the directories of the WAL streams in which the node has not settled yet.
-    pub(crate) fn unsettled_stream_dirs(&self) -> Vec<String> {
-        let Some(record) = self.boot_record() else { return Vec::new() };
-        let unsettled = record.stream_dirs().skip(record.settled_streams().count());
-        unsettled.map(|(dir, _)| dir.to_string()).collect()
+    /// Returns the boot record, and what is durable of the progress file.
+    pub(crate) fn progress(&self) -> Option<(BootRecord, ProgressFile)> {
+        let record = self.boot_record()?;
+        let content = self.names.get(progress::FILE).map(|inode| &self.files[inode].durable);
+        let progress = ProgressFile::load(
+            &record,
+            &content.map_or_default(|content| content.read(0, content.len as usize)),
+        );
+        Some((record, progress))
     }
 
-    fn boot_record(&self) -> Option<BootRecord> {
+    pub(crate) fn boot_record(&self) -> Option<BootRecord> {
         BootRecord::decode(&self.content("node.floe")?).ok()
     }
 

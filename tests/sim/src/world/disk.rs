@@ -78,7 +78,7 @@ pub enum CallKind {
     Sync,
     /// Reads, including short background jobs.
     Read,
-    /// Listings and removals.
+    /// Listings, inspections and removals.
     Other,
 }
 
@@ -96,7 +96,7 @@ impl CallKind {
             DiskCall::Rename { .. } => Self::Rename,
             DiskCall::SyncDir { .. } => Self::Sync,
             DiskCall::Read { .. } | DiskCall::Run { .. } => Self::Read,
-            DiskCall::List { .. } | DiskCall::Remove { .. } => Self::Other,
+            DiskCall::List { .. } | DiskCall::Identify { .. } | DiskCall::Remove { .. } => Self::Other,
         }
     }
 }
@@ -123,6 +123,8 @@ pub(crate) struct File {
     pub(crate) durable: Content,
     /// The sectors in which the live and the durable contents may differ.
     unsynced: BTreeSet<u64>,
+    /// Stands for the birth time, which is different in a copy of the file.
+    born_at: u64,
 }
 
 impl File {
@@ -200,6 +202,8 @@ pub struct Disk {
     pub profile: DiskProfile,
     /// Makes the n-th call of this kind fail, counted from now.
     pub fails_at: Option<(CallKind, u64)>,
+    /// Makes the next save of this file fail for lack of space.
+    pub(crate) no_room_for: Option<&'static str>,
     pub(crate) names: BTreeMap<DiskPath, Inode>,
     durable_names: BTreeMap<DiskPath, Inode>,
     dirs: BTreeSet<DiskPath>,
@@ -251,6 +255,7 @@ impl Disk {
             random,
             profile,
             fails_at: None,
+            no_room_for: None,
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             dirs: BTreeSet::from(["".into()]),
@@ -398,6 +403,11 @@ impl Disk {
                 return Some(DiskErrorKind::Io);
             }
         }
+        if let DiskCall::Save { path, .. } = call
+            && self.no_room_for.take_if(|file| **file == **path).is_some()
+        {
+            return Some(DiskErrorKind::Full);
+        }
         let grows = CallKind::of(call) == CallKind::Create;
         let writes =
             grows || matches!(call, DiskCall::Write { .. } | DiskCall::SyncDir { .. } | DiskCall::Run { .. });
@@ -528,7 +538,7 @@ impl Disk {
         let inode = self.open(path);
         self.frames.forget(inode);
         self.corrupted_inodes.remove(&inode);
-        let file = File { live: content.clone(), durable: content, unsynced: BTreeSet::new() };
+        let file = File { live: content.clone(), durable: content, ..File::default() };
         self.files.insert(inode, file);
         inode
     }
@@ -594,6 +604,7 @@ pub fn op_number(op: OpId) -> u64 {
         OpOwner::Recovery(stream) => 1 << 32 | u64::from(stream),
         OpOwner::Wal => 2 << 32,
         OpOwner::Store => 3 << 32,
+        OpOwner::Progress => 4 << 32,
     };
     owner ^ op.number.rotate_left(40)
 }

@@ -39,6 +39,11 @@ impl World {
         self.queue.after(duration_ns, Event::EndFault(Fault::Disk(node)));
     }
 
+    /// Makes the next save of one file on a node's disk fail for lack of space.
+    pub fn fail_next_save(&mut self, node: usize, file: &'static str) {
+        self.nodes[node].disk.no_room_for = Some(file);
+    }
+
     /// Completes the calls that a stuck disk has held back.
     pub(crate) fn complete_held_disk_calls(&mut self, node: usize) {
         for ticket in self.nodes[node].disk.take_held() {

@@ -105,6 +105,23 @@ impl World {
         record.map_or(Ok(()), |record| check_against_registry(&record, &peer))
     }
 
+    /// Returns a node's verdict on its own directory, given the latest tick that a peer has heard from it.
+    fn check_own_tick(&self, node: usize, peer: usize) -> Result<(), HelloRejection> {
+        let (Some(own), Some(other)) = (&self.nodes[node].process, &self.nodes[peer].process) else {
+            return Ok(());
+        };
+        let id = self.nodes[node].id;
+        let heard = self.nodes[node]
+            .disk
+            .boot_record()
+            .map_or_default(|record| other.progress.heard(id, record.store_uuid));
+        if own.progress.is_behind(heard) {
+            Err(PeerIncarnations::default().older_copy_rejection(id))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
     pub(crate) fn check_hello_is_rejected(
         &mut self,
@@ -172,13 +189,18 @@ impl World {
     pub(crate) fn handshake(&mut self, upgrade: &Upgrade, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
         // The node with the lower id dials.
-        if !self.dial(ends[0], pair[1].node) {
+        let has_read_ticks = |end: usize| {
+            self.nodes[end].process.as_ref().is_none_or(|process| process.progress.tick().boot_epoch > 0)
+        };
+        if !ends.into_iter().all(has_read_ticks) || !self.dial(ends[0], pair[1].node) {
             self.retry_connection_later(pair);
             return false;
         }
 
         for [receiver, sender] in [ends, [ends[1], ends[0]]] {
-            let Err((code, why)) = self.check_hello_from(receiver, sender) else { continue };
+            let verdict =
+                self.check_hello_from(receiver, sender).and_then(|()| self.check_own_tick(receiver, sender));
+            let Err((code, why)) = verdict else { continue };
             if code == RejectionCode::OtherStore {
                 self.report_directory_mismatch(receiver, sender);
             }

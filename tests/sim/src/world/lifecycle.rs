@@ -34,6 +34,9 @@ impl World {
             store.interrupt(&self.nodes[node].disk);
         }
         self.nodes[node].disk.crash(crash);
+        if self.faults_enabled && self.random.percent(25) {
+            self.nodes[node].disk.rot_last_frames();
+        }
         self.nodes[node].paused_until = 0;
         checkers.safety.forget(id);
         self.rare_events.installs += process.installs();

@@ -17,6 +17,7 @@ use floe_core::boot_record::Founding;
 use floe_core::metrics::CoreMetrics;
 use floe_core::op::OpClass;
 use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, ClusterVersion, NodeInfo, Policy};
+use floe_core::progress::{NodeProgress, Tick};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
@@ -80,6 +81,8 @@ pub struct Process {
     pub cells: Arc<ReadCells>,
     /// The process's knowledge of its cluster. `None` in a run without a meta shard.
     pub cluster_state: Option<Arc<ClusterState>>,
+    /// Its progress file.
+    pub progress: Arc<NodeProgress>,
     /// The real durable store, if the plan has it.
     pub store: Option<RunningStore>,
     /// Its data directory, if it has the real store.
@@ -94,6 +97,18 @@ pub struct Process {
     pub has_failed_replica: bool,
     /// The disk's error count when the process started. A higher count now explains a failure.
     pub disk_errors_before: u64,
+}
+
+/// A copy of a node's directory.
+pub struct DirectoryCopy {
+    /// Its files.
+    pub disk: DiskCopy,
+    /// What the node knew about its peers.
+    pub identity: IdentityFiles,
+    /// The tick in its progress file.
+    pub tick: Tick,
+    /// Whether it will be put back file by file, rather than as an image of the disk.
+    pub is_by_file: bool,
 }
 
 /// Limits the number of writes per second on a disk.
@@ -145,7 +160,7 @@ pub struct Node {
     /// The identity and the peer records that are stored in its directory.
     pub identity: IdentityFiles,
     /// An older copy of its directory.
-    pub copy: Option<(DiskCopy, IdentityFiles)>,
+    pub copy: Option<DirectoryCopy>,
     random: Random,
 }
 
@@ -298,6 +313,7 @@ impl Process {
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let founding = plan.founding();
         let node_budgets = Arc::default();
+        let progress = Arc::default();
         let setup = node.cluster_state_setup(plan, &founding);
         let (machines, store, directory, cluster_state) = match model_of(node, plan) {
             Some(machines) => (machines, None, None, setup.map(|setup| node.restore_cluster_state(setup))),
@@ -331,6 +347,7 @@ impl Process {
                 disk: node.disk_space.clone(),
                 file_calls: Arc::default(),
                 node_budgets: Arc::clone(&node_budgets),
+                progress: Arc::clone(&progress),
                 descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),
             };
@@ -345,6 +362,7 @@ impl Process {
             cores,
             cells,
             cluster_state,
+            progress,
             store,
             directory,
             started: 0,

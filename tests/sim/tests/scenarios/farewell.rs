@@ -47,6 +47,7 @@ impl Core {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
             node_budgets: Default::default(),
+            progress: Default::default(),
             descriptors_lacked: || 0,
             cluster_state: None,
             me: CoreAddr { node: ME, core: 0 },
@@ -133,6 +134,7 @@ impl Core {
                     Ok(ControlResponse::Bootstrap(BootstrapStage::Bootstrapped, None)),
                 ))
             }
+            ControlMessage::Tick { .. } => {}
             other => panic!("{other:?}"),
         }
         Vec::new()

@@ -8,6 +8,7 @@ mod many_groups;
 mod members;
 mod missed_voters;
 mod old_streams;
+mod power_cuts;
 mod real_store;
 mod scale;
 mod scenarios;

@@ -53,6 +53,8 @@ fn ten_thousand_idle_groups_are_silent_and_fail_over_without_an_election_burst()
     let all = 3 * GROUPS as usize;
     let quiet = (0..200).any(|_| cluster.run_for(100 * MS).map(|()| idle_replicas(&cluster) == all).unwrap());
     assert!(quiet, "{} of {all} replicas are quiet", idle_replicas(&cluster));
+    // The last ticks follow the last writes by about a second.
+    cluster.run_for(1500 * MS).unwrap();
     cluster.world.network.sent = SentStats::default();
     cluster.run_for(3 * SEC).unwrap();
     assert_eq!(idle_replicas(&cluster), all);

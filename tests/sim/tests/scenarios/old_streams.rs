@@ -28,7 +28,7 @@ fn restart_keeping_old_streams(cluster: &mut Cluster, node: usize, cores: u16) -
         cluster.run_until(10 * SEC, |cluster| cluster.world.node(node).is_started())?,
         "node {node} doesn't start"
     );
-    cluster.world.fill_disk(node, SEC);
+    cluster.world.fail_next_save(node, "node.floe.new");
     cluster.run_for(2 * SEC)?;
     let now = streams(cluster, node);
     assert!(

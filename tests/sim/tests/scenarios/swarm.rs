@@ -249,6 +249,16 @@ fn new_segment_does_not_take_the_length_of_a_partial_file() {
     passes(plan);
 }
 
+/// A snapshot that is alone in its frame also takes a parity block. Unless that is counted, the rewritten snapshots
+/// make the log look too long, and an idle WAL rewrites them forever.
+#[test]
+fn idle_wal_stops_rewriting_its_snapshots() {
+    let mut plan = RunPlan::draw(7010);
+    plan.add_transactions();
+    plan.configure(None, None);
+    passes(plan);
+}
+
 fn passes_as_shipped(seed: u64) {
     let mut plan = RunPlan::draw(seed);
     plan.configure(None, None);

@@ -35,7 +35,6 @@ fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
     // This client has been idle since the first node was the only one.
     verify_and_overwrite(&remote, 2);
     drop(others);
-    assert!(open_error(founder_config(dir)).contains("start it as they are started"));
     let second = Engine::open(joining(dir, "2", &address())).unwrap();
     let others = ["3", "4"].map(|name| join(dir, name, &second));
     assert_eq!((second.node(), others[1].node()), (NodeId(2), NodeId(4)));

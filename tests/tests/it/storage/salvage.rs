@@ -93,7 +93,9 @@ fn with_corrupt_wal_snapshot(cluster: &mut Cluster) -> String {
     let snapshot = &floe::offline::survey_directory(&dir).unwrap().streams[0].snapshots[&shard];
     // Freed segments may hold earlier copies.
     for (path, bytes) in contents(&dir.join("wal")) {
-        if let Some(offset) = bytes.windows(snapshot.len()).rposition(|window| window == snapshot) {
+        // The parity of a small frame is a copy of its only other block, and would make up for one flip.
+        let copies = bytes.windows(snapshot.len()).enumerate().filter(|(_, window)| window == snapshot);
+        for (offset, _) in copies {
             flip_bit(&path, offset + snapshot.len() / 2);
         }
     }
@@ -119,6 +121,49 @@ fn salvage_of_corrupt_wal_snapshot_loses_only_that_shard() {
         client.put_blocking("b", "new").unwrap();
         assert!(client.with_timeout(GUARD / 30).get_blocking("z").is_err());
     }
+}
+
+/// Leaves a stopped node whose last write is in its WAL, and returns that segment and the value's offset.
+fn with_last_write(dir: &Path) -> (PathBuf, usize) {
+    let engine = Engine::builder(dir).open().unwrap();
+    engine.client().put_blocking("balance", "old").unwrap();
+    engine.client().put_blocking("balance", "acknowledged").unwrap();
+    engine.shutdown();
+    let find = |(path, bytes): (_, Vec<u8>)| {
+        Some((path, bytes.windows(12).position(|text| text == b"acknowledged")?))
+    };
+    contents(&dir.join("wal")).into_iter().find_map(find).unwrap()
+}
+
+fn balance(dir: &Path) -> bytes::Bytes {
+    Engine::builder(dir).open().unwrap().client().get_blocking("balance").unwrap().unwrap()
+}
+
+#[test]
+fn flipped_bit_in_the_wal_needs_no_salvage() {
+    let dir = temp_dir();
+    let (segment, offset) = with_last_write(dir.path());
+    flip_bit(&segment, offset);
+    assert!(floe::offline::survey_directory(dir.path()).unwrap().is_sound());
+    assert_eq!(balance(dir.path()), "acknowledged");
+}
+
+#[test]
+fn node_whose_wal_has_lost_its_end_starts_only_after_a_salvage() {
+    let dir = temp_dir();
+    let (segment, offset) = with_last_write(dir.path());
+    assert_eq!(salvage(dir.path(), &["--truncate-wal"]), (Some(0), "the WAL is complete\n".into()));
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[offset - offset % 4096..].fill(0);
+    fs::write(segment, bytes).unwrap();
+
+    assert!(!floe::offline::survey_directory(dir.path()).unwrap().is_sound());
+    for _ in 0..2 {
+        let error = Engine::builder(dir.path()).open().unwrap_err().to_string();
+        assert!(error.contains("has lost its end") && error.contains("--truncate-wal"), "{error}");
+    }
+    assert_eq!(salvage(dir.path(), &["--truncate-wal"]).0, Some(0));
+    assert_eq!(balance(dir.path()), "old");
 }
 
 #[test]

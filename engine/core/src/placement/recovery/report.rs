@@ -292,7 +292,12 @@ impl<'a> SurvivingShard<'a> {
             {
                 // A follower that was surveyed after its leader may appear to be ahead of it.
                 let follows_candidate = candidate.leads && voter.term == candidate.term;
-                return voter.replica == id && (voter.last <= candidate.last || follows_candidate);
+                let abstains = tombstones
+                    .get(&node)
+                    .is_some_and(|lowest| lowest.get(&descriptor.shard.0) == Some(&u64::MAX));
+                return voter.replica == id
+                    && !abstains
+                    && (voter.last <= candidate.last || follows_candidate);
             }
             // A voter that has missed the split that created its shard still counts, because it is created on
             // demand. That needs a surviving node that has not destroyed this voter. Such a node has had a replica of

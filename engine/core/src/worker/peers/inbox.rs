@@ -134,6 +134,9 @@ impl Inbox<'_> {
                 }
             }
             ControlMessage::Repair(message) => cx.multi.receive_repair(cx.now, from, message),
+            ControlMessage::Tick { directory, tick } => {
+                cx.config.progress.hear(from.node, u128::from_le_bytes(directory), tick)
+            }
             ControlMessage::Farewell => on_farewell(from, self.stopping, self.router, cx),
             ControlMessage::Lookup(_) | ControlMessage::Listing(_) => {}
         }

@@ -2,17 +2,20 @@
 //! operation at a time:
 //!
 //! ```text
-//! list the directory -> read node.floe -> list wal/ -> write node.floe.new -> rename it -> sync the directory
+//! list the directory -> read node.floe -> list wal/ -> replace the progress file (`progress.rs`)
+//!     -> write node.floe.new -> rename it -> sync the directory
 //! ```
 //!
 //! Each start increments the boot epoch. Afterwards `start.rs` reads the WAL streams, and `settle.rs` removes the
 //! streams of earlier core counts. Once a node has settled, a missing or empty stream means lost files and never a
 //! new node, so the node refuses to start.
 
+use super::progress::ProgressRenewal;
 use crate::boot_record::{
     BootRecord, BootRecordError, BootstrapStage, Founding, StreamSet, cluster_text, stream_name,
 };
 use crate::initial_ids::proposed_cores;
+use crate::progress::{self, ProgressFile};
 use crate::seam::Failure;
 use floe_raft::if_planted;
 use floe_shard::NodeId;
@@ -100,6 +103,7 @@ enum BootStep {
     ListTrees,
     ReadRecord,
     ListWal,
+    Progress,
     Save,
     Rename,
     Sync,
@@ -111,12 +115,16 @@ pub struct Boot {
     identity: Identity,
     step: BootStep,
     record: Option<BootRecord>,
+    /// The length of the previous progress file, if there is one.
+    progress_bytes: Option<u64>,
+    progress: Option<Box<ProgressRenewal>>,
 }
 
 impl Boot {
     /// Starts by listing the data directory.
     pub fn new(identity: Identity, calls: &mut DiskCalls) -> Self {
-        let mut boot = Self { identity, step: BootStep::ListRoot, record: None };
+        let mut boot =
+            Self { identity, step: BootStep::ListRoot, record: None, progress_bytes: None, progress: None };
         boot.issue(BootStep::ListRoot, DiskCall::List { dir: "".into() }, calls);
         boot
     }
@@ -139,7 +147,13 @@ impl Boot {
             new_store_uuid: record.store_uuid,
             may_roll_back: record.may_roll_back,
         };
-        let mut boot = Self { identity, step: BootStep::Save, record: Some(record) };
+        let mut boot = Self {
+            identity,
+            step: BootStep::Save,
+            record: Some(record),
+            progress_bytes: None,
+            progress: None,
+        };
         boot.save(calls);
         boot
     }
@@ -153,6 +167,13 @@ impl Boot {
         result: DiskResult,
         calls: &mut DiskCalls,
     ) -> Result<Option<BootRecord>, BootError> {
+        if let (BootStep::Progress, Some(renewal)) = (self.step, &mut self.progress) {
+            match renewal.on_disk(result).map_err(BootError::Disk)? {
+                Some(call) => self.issue(BootStep::Progress, call, calls),
+                None => self.save(calls),
+            }
+            return Ok(None);
+        }
         let done = result.map_err(BootError::Disk)?;
         match (self.step, done) {
             (BootStep::ListRoot, DiskDone::Listed(entries)) => self.on_root(&entries, calls)?,
@@ -168,8 +189,8 @@ impl Boot {
             (BootStep::ListWal, DiskDone::Listed(entries)) => {
                 let record = self.record.take().expect("read in the step before");
                 Self::check_streams(&record, |name| entries.iter().any(|entry| entry.name == name))?;
-                self.record = Some(self.next_boot_record(record));
-                self.save(calls);
+                let next = self.next_boot_record(record.clone());
+                self.renew_progress(record, next, calls);
             }
             (BootStep::Save, DiskDone::Saved(_)) => {
                 let call = DiskCall::Rename { from: FILE_NEW.into(), to: FILE.into() };
@@ -187,10 +208,24 @@ impl Boot {
         Ok(None)
     }
 
+    /// Takes the new progress file, once [`Boot::on_disk`] has returned the record of a start.
+    pub(crate) fn take_progress(&mut self) -> ProgressFile {
+        self.progress.take().expect("every start replaces the progress file").file
+    }
+
+    fn renew_progress(&mut self, previous: BootRecord, next: BootRecord, calls: &mut DiskCalls) {
+        let next = self.record.insert(BootRecord { has_progress: true, ..next }).clone();
+        let (renewal, call) = ProgressRenewal::begin(previous, next, self.progress_bytes);
+        self.progress = Some(Box::new(renewal));
+        self.issue(BootStep::Progress, call, calls);
+    }
+
     /// Decides from the listing of the data directory whether the node is new. A directory without a boot record
     /// counts as new only if it holds no data. Otherwise a disk has been lost or is not mounted.
     fn on_root(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), BootError> {
         let has_dir = |name: &str| entries.iter().any(|entry| entry.is_dir && entry.name == name);
+        self.progress_bytes =
+            entries.iter().find(|entry| entry.name == progress::FILE).map(|entry| entry.len);
         if entries.iter().any(|entry| entry.name == FILE) {
             let call = DiskCall::Read { path: FILE.into(), offset: 0, len: FILE_LEN_MAX };
             self.issue(BootStep::ReadRecord, call, calls);
@@ -235,7 +270,7 @@ impl Boot {
         };
         let id_cores =
             if stage == BootstrapStage::Bootstrapped { proposed_cores(founding.shards, cores) } else { 0 };
-        self.record = Some(BootRecord {
+        let record = BootRecord {
             cluster,
             node,
             founding,
@@ -248,9 +283,10 @@ impl Boot {
             // A founder starts a cluster with the newest version.
             may_roll_back: may_roll_back && stage == BootstrapStage::Joined,
             has_frames: false,
+            has_progress: false,
             sets,
-        });
-        self.save(calls);
+        };
+        self.renew_progress(record.clone(), record, calls);
     }
 
     /// Increments the boot epoch, and adds a new stream set if the number of cores has changed.
@@ -340,7 +376,7 @@ mod tests {
             assert_matches!(&calls[..], [(_, DiskCall::List { dir })] if &**dir == "store", "{calls:?}");
             calls.clear();
             boot.on_disk(listed(trees), &mut calls)?;
-            assert_matches!(&calls[..], [(_, DiskCall::Save { .. })], "{calls:?}");
+            assert_matches!(&calls[..], [(_, DiskCall::Create { .. })], "{calls:?}");
             Ok::<_, BootError>(())
         };
         boot_with(&[]).expect("a store that was just opened holds no tree");

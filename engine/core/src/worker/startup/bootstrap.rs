@@ -369,6 +369,7 @@ mod tests {
             knew_splits: true,
             may_roll_back: true,
             has_frames: true,
+            has_progress: true,
             sets: vec![StreamSet { first: 1, cores: 1 }],
         };
         Bootstrap::new(0, Arc::new(record))

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos};
 use floe_shard::ShardState;
 use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_snapshot_with};
-use floe_wal::{Record, Wal, WalConfig, WalSettings};
+use floe_wal::{Record, Wal, WalConfig};
 use std::sync::Arc;
 
 /// Opens the WAL after its recovered end, and restores the replicas.
@@ -31,7 +31,7 @@ pub(crate) fn open(
     effects: &mut Effects,
 ) -> Result<(Wal, MultiRaft, DurablePromise), Failure> {
     let stream = record.current().first + u32::from(config.me.core);
-    let wal_config = wal_config(&config.wal, record, stream);
+    let wal_config = wal_config(config, record, stream);
     let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
     wal.share_disk(config.node_budgets.disk_queue.clone(), config.cores);
     // The settings that `config` lacks arrive with the first `Input::Tune`.
@@ -44,6 +44,7 @@ pub(crate) fn open(
     if config.shortcuts.transactions {
         multi.enable_transaction_shortcuts();
     }
+    multi.replicas_mut().set_copy(config.progress.is_copy());
     config.cells.keep_unread_views(config.shortcuts.unread_views_max);
     // Requests that wait for one locked key must not use up all the core's request slots.
     multi.outbox_mut().limit_blocked(config.requests_max / 2);
@@ -87,7 +88,8 @@ pub(crate) fn open(
     Ok((wal, multi, promise))
 }
 
-fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalConfig {
+fn wal_config(config: &WorkerConfig, record: &BootRecord, stream: u32) -> WalConfig {
+    let settings = &config.wal;
     WalConfig {
         dir: format!("wal/{}", stream_name(stream)).into(),
         stream,
@@ -99,6 +101,8 @@ fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalCo
         frame_bytes_max: settings.frame_bytes_max,
         spares: settings.spares,
         seal_idle_ns: CoreTuning::default().seal_after_ns,
+        has_parity: !record.may_roll_back,
+        progress: Some(config.progress.stream_slots(config.me.core)),
     }
 }
 

@@ -169,6 +169,7 @@ mod tests {
             knew_splits: true,
             may_roll_back: true,
             has_frames: true,
+            has_progress: true,
             sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
         };
         let mut settling = Settling::new(Arc::new(record));

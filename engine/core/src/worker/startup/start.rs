@@ -15,6 +15,7 @@
 
 use super::boot::BootError;
 use crate::boot_record::{BootRecord, StreamSet, stream_name};
+use crate::progress::NodeProgress;
 use crate::seam::Failure;
 use crate::worker::replicas::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};
 use bytes::Bytes;
@@ -78,6 +79,7 @@ pub struct Start {
     cores: u16,
     own_stream: u32,
     record: Option<Arc<BootRecord>>,
+    progress: Arc<NodeProgress>,
     running: BTreeMap<u32, Recovery>,
     recovered: BTreeMap<u32, Recovered>,
     found: Vec<FoundShard>,
@@ -87,7 +89,13 @@ pub struct Start {
 
 impl Start {
     /// Starts to read all streams of older sets, and this core's own stream of the current set.
-    pub fn new(core: u16, cores: u16, record: &Arc<BootRecord>, calls: &mut DiskCalls) -> Self {
+    pub fn new(
+        core: u16,
+        cores: u16,
+        record: &Arc<BootRecord>,
+        progress: Arc<NodeProgress>,
+        calls: &mut DiskCalls,
+    ) -> Self {
         let own_stream = record.current().first + u32::from(core);
         let mut streams: Vec<u32> = record.old_sets().iter().flat_map(StreamSet::ids).collect();
         streams.push(own_stream);
@@ -98,7 +106,7 @@ impl Start {
                 (stream, Recovery::new(dir, stream, record.store_uuid, calls))
             })
             .collect();
-        Self { core, cores, own_stream, record: Some(record.clone()), running, ..Self::default() }
+        Self { core, cores, own_stream, record: Some(record.clone()), progress, running, ..Self::default() }
     }
 
     /// Handles the result of a disk operation. Returns what was found once everything has been read.
@@ -139,6 +147,9 @@ impl Start {
             if is_lost {
                 return Err(BootError::StreamEmpty(stream_name(stream)).into());
             }
+            let dir = format!("wal/{}", stream_name(stream)).into();
+            let checked = self.progress.stream(stream).check(&dir, recovered.end, &recovered.segment_ids);
+            checked.map_err(|error| failure_of(&error))?;
             self.running.remove(&stream);
             self.recovered.insert(stream, recovered);
             if self.running.is_empty() {
@@ -385,6 +396,7 @@ mod tests {
             promise_ns: 0,
             boot_epoch: 1,
             end: StreamEnd::START,
+            segment_ids: Vec::new(),
             seq_next: 1,
             segments: Default::default(),
             frames: 0,
@@ -398,12 +410,8 @@ mod tests {
             core: 0,
             cores: 1,
             own_stream: OWN,
-            record: None,
-            running: BTreeMap::new(),
             recovered: streams.iter().cloned().collect(),
-            found: Vec::new(),
-            ops_in_flight: BTreeMap::new(),
-            last_op_number: 0,
+            ..Start::default()
         };
         start.choose_histories();
         let all = start.finish();
@@ -433,7 +441,7 @@ mod tests {
             let sets = vec![StreamSet { first: 1, cores: 1 }];
             let record = BootRecord { settled, sets, ..crate::boot_record::tests::record() };
             let mut calls = DiskCalls::default();
-            let mut start = Start::new(0, 1, &Arc::new(record), &mut calls);
+            let mut start = Start::new(0, 1, &Arc::new(record), Arc::default(), &mut calls);
             while let Some((op, _)) = calls.pop() {
                 start.on_disk(op, Ok(DiskDone::Listed(Vec::new())), &mut calls)?;
             }
@@ -503,17 +511,8 @@ mod tests {
     #[test]
     fn core_keeps_only_tombstones_of_its_own_shards() {
         let streams = BTreeMap::from([(1, stream(None, Some(4)))]);
-        let at = |core| Start {
-            core,
-            cores: 2,
-            own_stream: OWN,
-            record: None,
-            running: BTreeMap::new(),
-            recovered: streams.clone(),
-            found: Vec::new(),
-            ops_in_flight: BTreeMap::new(),
-            last_op_number: 0,
-        };
+        let at =
+            |core| Start { core, cores: 2, own_stream: OWN, recovered: streams.clone(), ..Start::default() };
         let kept = |core| at(core).finish().tombstones.contains_key(&SHARD);
         assert_eq!([0, 1].map(kept), [0, 1].map(|core| SHARD.core(2) == core));
     }

@@ -79,7 +79,7 @@ pub struct Node {
     pub id: u64,
     pub address: String,
     pub status: Result<NodeStatus, String>,
-    /// The node's notice for the operator. It is requested only if the node has no replicas.
+    /// The node's notice for the operator. Faults are left out if it has replicas, because those show them.
     pub notice: Option<Notice>,
     /// Its TLS status, if it has TLS.
     tls: Option<TlsStatus>,
@@ -105,9 +105,8 @@ impl Node {
         let Ok(status) = &node.status else { return node };
 
         let address = &node.address;
-        if status.shards.is_empty() {
-            node.notice = connector.ask_notice(address, limit).ok().flatten();
-        }
+        let notice = connector.ask_notice(address, limit).ok().flatten();
+        node.notice = notice.filter(|notice| status.shards.is_empty() || !notice.waits);
         node.tls = connector.ask_tls(address, limit).ok().flatten();
         node.driver = connector.ask_driver(address, limit).ok().flatten();
         node.checkpoints = connector.ask_checkpoints(address, limit).ok().flatten();

@@ -3,7 +3,7 @@
 use crate::Failure;
 use clap::Args;
 use floe::cli::rows::escape;
-use floe::offline::salvage::{Salvaged, salvage_directory};
+use floe::offline::salvage::{Salvaged, salvage_directory, truncate_wal};
 use floe::{KeyRange, ShardId};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 /// Lists the key ranges that a stopped node can't read, and drops them on request.
 ///
 /// This is the last resort for a shard whose only copy is corrupt. A shard with a healthy replica is repaired
-/// automatically. Without `--drop` the command changes no file.
+/// automatically. Without an option the command changes no file.
 ///
 /// With `--drop`, rows in the listed ranges are deleted permanently, except for those that were written after the
 /// corrupt table. Watches don't report these deletions. The shard's SSTables are rewritten, so the disk needs room
@@ -32,9 +32,21 @@ pub struct SalvageArgs {
     /// Drop the unreadable key ranges of this shard. May be repeated.
     #[arg(long, value_name = "SHARD")]
     drop: Vec<u64>,
+    /// Let the node start although its WAL has lost its end. The last writes to shards without other replicas are lost.
+    #[arg(long, conflicts_with = "drop")]
+    truncate_wal: bool,
 }
 
 pub fn run(args: &SalvageArgs) -> Result<(), Failure> {
+    if args.truncate_wal {
+        let was_truncated = truncate_wal(&args.dir).map_err(|error| error.to_string())?;
+        let text = if was_truncated {
+            "the end of the WAL is given up; start the node"
+        } else {
+            "the WAL is complete"
+        };
+        return Ok(crate::print(&format!("{text}\n"))?);
+    }
     let shards = Vec::from_iter(args.drop.iter().copied().map(ShardId));
     let found = salvage_directory(&args.dir, &shards, become_owner).map_err(|error| error.to_string())?;
     if found.is_empty() {

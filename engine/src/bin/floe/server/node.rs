@@ -46,7 +46,7 @@ pub struct NodeArgs {
     /// The node's configuration file; `floe config` prints one with the defaults. Options override the file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Bootstrap a new single-node cluster. Once other nodes have joined, start this node with --join as well.
+    /// Bootstrap a single-node cluster if the directory is empty, unless another cluster has that node at this address.
     #[arg(long, conflicts_with = "join")]
     new: bool,
     /// Join the cluster that has nodes at these addresses. They do not need to be reachable on later starts.

@@ -16,6 +16,9 @@ fn start_cluster() -> (Cluster, usize, [usize; 2]) {
         RunPlan { cores: vec![1; 3], shards: 1, varies_election_timeout: false, ..RunPlan::quiet(1, 3) };
     // The tests count disk calls and messages, to which a meta shard would add its own.
     plan.meta = crate::plan::MetaShardMode::Absent;
+    // So would the change to another segment.
+    plan.wal.segment_bytes_min = 1 << 20;
+    plan.wal.segment_bytes_max = 1 << 20;
     plan.shard.quiet_after_ns = Nanos::MAX;
     plan.load.clients = 64;
     let mut cluster = Cluster::new(plan);
@@ -108,7 +111,11 @@ fn wal_obeys_a_changed_frame_limit_and_recovers_under_another() {
     for frames in [1, 9] {
         let (mut cluster, leader, _) = start_cluster();
         cluster.world.tune(leader, |tuning| tuning.wal.frames_in_flight = frames);
-        cluster.world.nodes[leader].disk.profile.stuck = true;
+        // Only frames are written once all progress is recorded, and no node makes more.
+        cluster.run_for(3 * SEC).unwrap();
+        for node in &mut cluster.world.nodes {
+            node.disk.profile.stuck = true;
+        }
         cluster.start_clients();
         cluster.run_for(100 * MS).unwrap();
         assert_eq!(cluster.world.nodes[leader].disk.in_flight().len(), frames as usize);

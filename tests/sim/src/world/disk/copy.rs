@@ -33,9 +33,15 @@ impl Disk {
         self.content(path).or_else(|| self.serialized.get(path).cloned())
     }
 
-    /// Copies the disk. No process may be running on it.
+    /// Gives every file a new birth time, as if the directory had been copied file by file.
+    pub fn recreate_files(&mut self) {
+        for file in self.files.values_mut() {
+            file.born_at += 1;
+        }
+    }
+
+    /// Copies the disk, without the effects of any calls in flight.
     pub fn copy(&self) -> DiskCopy {
-        assert!(self.in_flight.is_empty(), "a disk cannot be copied while calls are in flight");
         DiskCopy {
             names: self.names.clone(),
             durable_names: self.durable_names.clone(),

@@ -39,7 +39,10 @@ impl Disk {
         match work {
             PendingCall::Fail(_)
             | PendingCall::Other(
-                DiskCall::List { .. } | DiskCall::Read { .. } | DiskCall::SyncDir { .. },
+                DiskCall::List { .. }
+                | DiskCall::Identify { .. }
+                | DiskCall::Read { .. }
+                | DiskCall::SyncDir { .. },
                 _,
             ) => {}
             PendingCall::Other(DiskCall::Rename { .. } | DiskCall::Remove { .. }, _) => {

@@ -18,7 +18,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 const ENOENT: i32 = 2;
 /// The names in the top directory that the cores' disk calls create.
-const NAMES_OF_CORES: [&str; 4] = ["node.floe", "node.floe.new", "wal", "dump"];
+const NAMES_OF_CORES: [&str; 6] =
+    ["node.floe", "node.floe.new", "progress.floe", "progress.floe.new", "wal", "dump"];
 
 /// Holds a disk while it is lent.
 #[derive(Clone, Default)]
@@ -162,6 +163,10 @@ impl FileSystem for Volume {
             Some(other) => other.stat(path, follows_link),
             None => self.cores.call(|disk| disk.stat(&name_of(path))),
         }
+    }
+
+    fn birth_time(&self, path: &Path) -> Option<Nanos> {
+        self.cores.call(|disk| Ok(disk.files[&disk.existing_file(&name_of(path))?].born_at)).ok()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {

@@ -2,7 +2,7 @@
 //! model exactly.
 
 use super::within_guard;
-use crate::fixture::{GUARD, retry_until, temp_dir};
+use crate::fixture::{GUARD, temp_dir};
 use floe::watch::{Change, Cursor, Event};
 use floe::{
     Bytes, Client, Consistency, Engine, KeyRange, ReadError, Row, ScanOptions, Snapshot, WriteBatch, backup,
@@ -216,11 +216,7 @@ impl Caller {
         options.patience = GUARD;
         let files = dir.path().join("backup");
         let impatient = self.client.with_timeout(Duration::from_secs(3));
-        // A node that restarted at the end of the previous backup rejects another one for a minute.
-        retry_until(Duration::from_secs(60) + GUARD, Duration::from_secs(2), || {
-            backup::create(&impatient, &files, &options, |_| {})
-                .inspect_err(|error| assert!(error.to_string().contains("another backup"), "{error}"))
-        });
+        backup::create(&impatient, &files, &options, |_| {}).unwrap();
         let target = Engine::builder(dir.path().join("restored")).set("store.kind", "memory").open().unwrap();
         backup::restore(&target.client(), &files, &options, |_| {}).unwrap();
         assert_rows(target.client().scan_blocking(ScanOptions::default()).unwrap(), &self.model);
