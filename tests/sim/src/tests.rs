@@ -320,12 +320,10 @@ fn with_interrupted_transfer() -> Result<Cluster, Violation> {
 
     cluster.start_clients();
     // Right after a flush, a new learner needs a snapshot, and the leader retains the log entries that follow it.
+    // A flush that fits into the WAL does not count, because it leaves no tree to export.
     let has_flushed = |cluster: &mut Cluster| {
-        cluster
-            .world
-            .multi_rafts()
-            .filter_map(|(_, multi)| multi.status(S1))
-            .any(|status| status.is_leader && status.flushed.index > 10)
+        let world = &cluster.world;
+        world.leader(S1).is_some_and(|leader| !world.nodes[leader].disk.machine_files.trees().is_empty())
     };
     assert!(cluster.run_until(60 * SEC, has_flushed)?);
     cluster.workload.traffic = Traffic::None;

@@ -138,6 +138,8 @@ fn replicas_created_from_a_pre_split_snapshot_can_campaign() {
     on_plans(plan, |cluster| {
         let parent = shard(cluster);
         load(cluster, 100)?;
+        // A node that has just started does not create replicas yet, so the first change could time out.
+        cluster.run_for(SEC)?;
         // The snapshot that is made for this learner is reused for the later ones.
         set_seat(cluster, 2, Seat::Learner)?;
         cluster.run_for(SEC)?;

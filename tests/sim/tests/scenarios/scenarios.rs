@@ -168,7 +168,9 @@ fn large_values_on_a_slow_network_cause_no_election() {
         assert_eq!(cluster.checkers.safety.elections, elections, "leaders were elected");
         let counts = cluster.workload.clients.counts;
         assert!(counts.written > 20, "{counts:?}");
-        heal_and_check(cluster).map(|_| ())
+        // No time limit applies to new writes here, because one round of these values takes seconds to replicate.
+        cluster.heal();
+        cluster.finish()
     });
 }
 
