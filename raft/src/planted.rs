@@ -145,7 +145,7 @@ bugs! {
     /// Recovery does not rebuild a damaged block from its frame's parity.
     ParityIgnored: Cluster,
     /// A log that ends before its recorded progress is accepted.
-    LostEndAccepted: Cluster,
+    LostEndAccepted: OwnTest,
     /// A spare segment is recreated or recycled while the progress file still names it.
     NamedSegmentRecreated: OwnTest,
     /// WAL streams from an earlier core count are deleted once the first core has settled, instead of all cores.
@@ -160,7 +160,7 @@ bugs! {
     /// A node that runs on a stale copy of its data directory is allowed to rejoin.
     OlderCopyTaken: Cluster,
     /// A node ignores that a peer has heard a later tick of it than its directory has.
-    LaterTickIgnored: Cluster,
+    LaterTickIgnored: OwnTest,
     /// A replica in a copied directory votes like any other.
     CopyTrusted: Cluster,
     /// A move promotes its learner as soon as it responds, before it has caught up.

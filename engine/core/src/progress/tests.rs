@@ -113,3 +113,11 @@ fn file_is_ignored_after_the_previous_release_has_run() {
     let progress = node.restart().progress;
     assert_eq!((progress.stream(4), progress.is_copy()), (StreamProgress::default(), false));
 }
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "older.progress.is_behind(last)")]
+fn planted_disregard_of_a_later_tick_is_found() {
+    floe_raft::Bug::plant(Some(floe_raft::Bug::LaterTickIgnored));
+    only_a_directory_that_missed_a_tick_is_behind_it();
+}

@@ -104,3 +104,11 @@ fn frames_do_not_wait_for_the_progress_and_an_idle_log_records_none() {
     node.tick();
     assert!(node.pending.is_empty() && node.wal.deadline() == u64::MAX);
 }
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "error.is_some()")]
+fn planted_acceptance_of_a_lost_end_is_found() {
+    floe_raft::Bug::plant(Some(floe_raft::Bug::LostEndAccepted));
+    loss_of_the_newest_segments_is_detected_from_their_first_frame_on();
+}
