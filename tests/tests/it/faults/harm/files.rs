@@ -137,6 +137,8 @@ pub fn check_no_orphans(dir: &Path, status: &NodeStatus) -> Result<(), String> {
         left.iter().position(|file| file.to_str().unwrap().starts_with(prefix)).map(|at| left.remove(at))
     };
     take("dump/s0000000000000000-");
+    // This reserves the space that the next start needs.
+    take("progress.floe.new");
     let in_wal = wal_snapshots(dir);
     let is_saved = |replica: &&ReplicaStatus| {
         in_wal.contains(&ShardId(replica.shard))
