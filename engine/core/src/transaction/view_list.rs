@@ -95,8 +95,11 @@ impl Drop for ViewList {
 }
 
 impl View for ViewList {
-    fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
-        Ok(None)
+    /// A node serves a scan of one key as a get, so this returns the row of that scan.
+    fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
+        let before = &self.views[..self.views.partition_point(|view| view.span.start() <= key)];
+        let view = before.last().filter(|view| view.span.to_range().contains(key));
+        Ok(view.map(|view| row_of(view, &Bytes::new()).value))
     }
 
     fn read(&self, query: &Query, _: &KeyRange) -> Result<QueryResult, String> {

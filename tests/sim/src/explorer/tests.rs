@@ -42,6 +42,12 @@ fn merge_waits_for_read_lock_that_a_split_left_beyond_the_shard() {
     assert_eq!(run(2_659_921, Some(numbers)).violation, None);
 }
 
+/// The last page of the list covers a single key, so the node serves it as a get.
+#[test]
+fn list_of_views_has_a_last_shard_of_one_key() {
+    assert_eq!(run(1_799_590_155_996, Some(BTreeSet::from([3, 4, 228, 233]))).violation, None);
+}
+
 #[test]
 fn selecting_all_clients_and_faults_reproduces_the_same_run() {
     let mut hashes = BTreeSet::new();
