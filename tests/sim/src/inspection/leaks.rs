@@ -3,6 +3,7 @@
 //! | files | what is allowed |
 //! |---|---|
 //! | `node.floe` | the boot record, and a leftover `node.floe.new` from an attempt to replace it |
+//! | `progress.floe` | the progress file, and `progress.floe.new`, which reserves space for the next start |
 //! | `wal/` | the segments that a core's WAL needs or will use, including spares |
 //! | `dump/` | each replica's newest snapshot, unless that is in the WAL |
 //! | trees | the trees that those snapshots name, if the state machines have files |

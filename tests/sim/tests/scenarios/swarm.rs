@@ -243,24 +243,25 @@ fn recovery_rolls_back_a_merge_that_only_the_lost_nodes_had_finished() {
 /// A crash has left a partial WAL segment. On a full disk, the node tries to reuse it, but the rename fails too.
 #[test]
 fn new_segment_does_not_take_the_length_of_a_partial_file() {
-    let mut plan = RunPlan::draw(1_799_171_561_001);
-    plan.add_transactions();
-    plan.configure(None, None);
-    passes(plan);
+    passes_with_transactions_as_shipped(1_799_171_561_001);
 }
 
 /// A snapshot that is alone in its frame also takes a parity block. Unless that is counted, the rewritten snapshots
 /// make the log look too long, and an idle WAL rewrites them forever.
 #[test]
 fn idle_wal_stops_rewriting_its_snapshots() {
-    let mut plan = RunPlan::draw(7010);
-    plan.add_transactions();
-    plan.configure(None, None);
-    passes(plan);
+    passes_with_transactions_as_shipped(7010);
 }
 
 fn passes_as_shipped(seed: u64) {
     let mut plan = RunPlan::draw(seed);
+    plan.configure(None, None);
+    passes(plan);
+}
+
+fn passes_with_transactions_as_shipped(seed: u64) {
+    let mut plan = RunPlan::draw(seed);
+    plan.add_transactions();
     plan.configure(None, None);
     passes(plan);
 }
